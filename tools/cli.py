@@ -122,15 +122,18 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
         raise NoNodeAnswered(
             silence or "no node of this mesh is running on this machine, or it has not joined yet: start 'zmesh-node'"
         )
-    if "text" in arguments:  # read it before joining, so that the mesh does not wait for a user who is still typing
-        text = arguments.pop("text")
+    text = arguments.pop("text", None)
+    if text is not None:  # read it before joining, so that the mesh does not wait for a user who is still typing
         # surrogateescape restores the original bytes of an argument that was not UTF-8
         arguments["payload"] = sys.stdin.buffer.read() if text == "-" else text.encode(errors="surrogateescape")
     if command.files is not None:
         arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
+    only_watches = command.is_endless and not arguments.get("lossless")
     try:
         with logging_to(console, settings.log_level), stop_on_signals() as stop:
-            is_done = zmesh.run(_run_as_client(settings, console, partial(command.run, **arguments), stop))
+            is_done = zmesh.run(
+                _run_as_client(settings, console, partial(command.run, **arguments), stop, only_watches)
+            )
     except NoNodeAnswered:
         if command.alone is None:
             raise
@@ -198,7 +201,11 @@ def _overview() -> str:
 
 
 async def _run_as_client(
-    settings: ClientSettings, console: Console, run: Callable[[CommandContext], Reports], stop: StopRequest
+    settings: ClientSettings,
+    console: Console,
+    run: Callable[[CommandContext], Reports],
+    stop: StopRequest,
+    only_watches: bool,
 ) -> bool:
     """Join as a client, run one command, and leave.
 
@@ -210,7 +217,11 @@ async def _run_as_client(
             context = CommandContext(network, settings.timeout, console.report)
             async with contextlib.aclosing(run(context)) as reports:
                 async for report in reports:
-                    _show(console, report)
+                    if only_watches:
+                        # A blocked pipe must not block the event loop, because other nodes would wait for this one.
+                        await asyncio.to_thread(_show, console, report)
+                    else:
+                        _show(console, report)
         return True
 
     stop.attach()

@@ -146,8 +146,8 @@ class _CommandServer:
         arguments = command.values(parsed)
         files = {name: value for name, value in arguments.items() if isinstance(value, Path)}
         arguments |= {name: Path(directory, file) for name, file in files.items()}  # relative to the caller's directory
-        if "text" in arguments:
-            text = arguments.pop("text")
+        text = arguments.pop("text", None)
+        if text is not None:
             arguments["payload"] = await shell.input("input") if text == "-" else text.encode(errors="surrogateescape")
         if command.files is not None:
             names = dict.fromkeys(command.files(arguments))

@@ -723,7 +723,7 @@ def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
         return None
     if name in _PROMPT_COMMANDS:
         command = _PROMPT_COMMANDS[name]
-        is_quoted = command.files is not None or command.has_prompt_options
+        is_quoted = (command.files is not None and "text" not in command.parameters()) or command.has_prompt_options
         arguments = _parse_quoted(command, rest) if is_quoted else _parse_words(command, rest.strip())
     elif name in _PROMPT_GROUPS:
         command, arguments = _parse_as_in_a_shell(name, rest.strip())

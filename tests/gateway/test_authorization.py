@@ -51,6 +51,8 @@ HTTP = {
     "POST /v1/send/{to:path}": ("ask slow", "slow", "8?until=handled..."),
     "POST /v1/publish/{group:path}": ("publish to news", "news", "news?durable=true"),
     "GET /v1/listen/{group:path}": ("subscribe to news", "news..."),
+    "GET /v1/topics": (ANY_TOKEN, ""),  # test_topic_page.py shows what it leaves out
+    "GET /v1/tail": ("subscribe to news", "?pattern=news..."),
     "GET /v1/state": (FILTERED, "", "?strong=true"),
     "GET /v1/watch": (FILTERED, "..."),
     "GET /v1/watch?": ("read door", "strong=true&prefix=door..."),
@@ -88,7 +90,7 @@ WITHOUT_TOKEN |= {"/a2a/{name:path}/.well-known/agent-card.json"}  # a token mak
 WITHOUT_TOKEN |= {"/a2a/.well-known/agent-card.json"}
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
-WITHOUT_TOKEN |= {"/job.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js"}
+WITHOUT_TOKEN |= {"/job.js", "/timeline.js", "/call.js", "/charts.js", "/overview.js", "/topics.js"}
 WITHOUT_TOKEN |= {"/nodes.js", "/operations.js", "/mesh.js", "/routes.js", "/gateway.js"}
 
 WEBSOCKET = {
@@ -175,7 +177,7 @@ OTHER_COMMANDS = {
     "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
     "backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
-    "show the mesh": "functions, members, machines, agents, jobs schedules, "
+    "show the mesh": "functions, members, machines, agents, topics, jobs schedules, "
     "events, ping, authority list, raft status, policy show, policy explain, "
     "policy history, policy diff",
     "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "

@@ -7,8 +7,9 @@ module must be imported by ``cli.py``.
 - ``members.py``: ``members``, ``agents``, ``drain`` and ``maintenance``.
 - ``functions.py``: ``functions`` and ``call``.
 - ``jobs.py``: ``jobs``.
-- ``messages.py``: ``send``, ``request``, ``publish``, ``listen`` and ``why``; ``say``, ``join`` and ``leave`` at the
-  prompt.
+- ``messages.py``: ``send``, ``request``, ``publish``, ``listen``, ``topics`` and ``why``; ``say``, ``join`` and
+  ``leave`` at the prompt.
+- ``recordings.py``: reads the files of ``publish --replay``.
 - ``dead_letters.py``: ``dead-letters``, ``replay`` and ``purge``.
 - ``state.py``: ``state``, which reads, writes and watches shared state.
 - ``state_files.py``: ``state backup``, ``state restore`` and ``encrypt``, for stopped nodes.

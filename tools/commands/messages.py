@@ -1,16 +1,25 @@
-"""The commands that send and receive messages, and ``zmesh why``."""
+"""The commands that send and receive messages, ``zmesh topics`` and ``zmesh why``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+import asyncio
+import contextlib
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 import zmesh
 import zmesh.security
-from zmesh.base.model import Capability, destination, payload_fields
+from zmesh.base.config import positive
+from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields
+from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
+from zmesh.functions.values.json_syntax import describe_json_error
+from zmesh.gateway.services.summaries import summarize
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -21,15 +30,26 @@ from zmesh.tools.framework.options import (
     check_utf_8,
     keystore_of,
     network_command,
+    parse_as,
     seconds,
     whole_number,
 )
-from zmesh.tools.framework.output import clock_time, message_report, missed_report, payload_text
+from zmesh.tools.framework.output import (
+    clock_time,
+    message_report,
+    missed_report,
+    payload_text,
+    table,
+    unreached_reports,
+    value_fields,
+    warning_reports,
+)
 
 if TYPE_CHECKING:
     from zmesh import (
         Explanation,
     )
+    from zmesh.gateway.services.topics import TopicSummary
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------
@@ -50,6 +70,25 @@ def parse_agent_id(text: str) -> int:
 TO = Argument("to", "the receiver: an agent id, or a capability (service name)", "TO", parse_destination)
 # Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
 TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
+FORMAT = Argument(
+    "--format",
+    "json or bytes: how receivers decode the payload, which is sent unchanged (default: json if it is valid JSON)",
+    "FORMAT",
+    options={"choices": ["json", "bytes"], "dest": "payload_format"},
+)
+
+
+def _encoding_of(payload: bytes, payload_format: str | None) -> Encoding:
+    """The label of a typed payload. Without one, a subscriber of ``int`` would unpack the text 7 as 55."""
+    if payload_format == "bytes":
+        return Encoding.BYTES
+    try:
+        msgspec.json.decode(payload.decode("utf-8-sig"), type=msgspec.Raw)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        if payload_format is None:
+            return Encoding.BYTES
+        raise UsageError(f"--format json: {describe_json_error(error, payload)}") from None
+    return Encoding.JSON
 
 
 DURABLE = Argument(
@@ -67,14 +106,23 @@ def _check_disk(context: CommandContext, durable: bool) -> None:
         )
 
 
-@network_command("send", "send a message to an agent, and wait until its node acknowledges it", TO, TEXT, DURABLE)
-async def send(context: CommandContext, to: int | Capability, payload: bytes, durable: bool = False) -> Reports:
+@network_command(
+    "send", "send a message to an agent, and wait until its node acknowledges it", TO, TEXT, DURABLE, FORMAT
+)
+async def send(
+    context: CommandContext,
+    to: int | Capability,
+    payload: bytes,
+    durable: bool = False,
+    payload_format: str | None = None,
+) -> Reports:
+    encoding = _encoding_of(payload, payload_format)
     _check_disk(context, durable)
     async with context.agent() as agent:
         if not durable:
             await context.wait_for_agent(to)
             context.check_alive(to)
-        receipt = await agent.send(to, payload, durable=durable)
+        receipt = await agent.send(to, payload, durable=durable, encoding=encoding)
         if not durable:
             await receipt.delivered(context.timeout_s)
     name = to.name if isinstance(to, Capability) else str(to)
@@ -95,6 +143,7 @@ async def send(context: CommandContext, to: int | Capability, payload: bytes, du
         "SECONDS",
         seconds,
     ),
+    FORMAT,
 )
 async def request(
     context: CommandContext,
@@ -102,33 +151,53 @@ async def request(
     payload: bytes,
     stream: bool = False,
     idle_timeout: float | None = None,
+    payload_format: str | None = None,
 ) -> Reports:
     """With ``idle_timeout``, in seconds, the answer may take any time, as long as the agent reports progress."""
+    encoding = _encoding_of(payload, payload_format)
     async with context.agent() as agent:
         await context.wait_for_agent(to)
         if stream:
             silence_s = context.timeout_s if idle_timeout is None else idle_timeout
-            async with agent.stream(to, payload, idle_timeout_s=silence_s, on_progress=context.show_progress) as items:
+            async with agent.stream(
+                to, payload, encoding=encoding, idle_timeout_s=silence_s, on_progress=context.show_progress
+            ) as items:
                 async for item in items:
                     yield Report("item", fields=payload_fields(item), data=item)
             return
         if idle_timeout is None:
             try:
-                answer = await agent.request(to, payload, timeout_s=context.timeout_s)
+                answer = await agent.request(to, payload, encoding=encoding, timeout_s=context.timeout_s)
             except RequestTimeout as error:
                 raise RequestTimeout(f"{error} (to wait longer, use 'zmesh request --timeout SECONDS')") from None
         else:
-            answer = await agent.request(to, payload, idle_timeout_s=idle_timeout, on_progress=context.show_progress)
-    line = f"{answer.from_agent} on {answer.sender_node or 'this node'} answers: {payload_text(answer.payload)}"
+            answer = await agent.request(
+                to, payload, encoding=encoding, idle_timeout_s=idle_timeout, on_progress=context.show_progress
+            )
+    summary = summarize(answer.payload, answer.encoding)
+    line = f"{answer.from_agent} on {answer.sender_node or 'this node'} answers: {summary}"
     sender = {"from_agent": answer.from_agent, "from_node": answer.sender_node}
-    yield Report("answer", [line], {**sender, **payload_fields(answer.payload)}, data=answer.payload)
+    yield Report("answer", [line], {**sender, **value_fields(answer)}, data=answer.payload)
+
+
+def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
+    """The recording to replay, if there is one. Raises ``UsageError`` for arguments that do not fit together."""
+    if arguments.get("replay") is None:
+        if "payload" not in arguments:
+            raise UsageError("the following arguments are required: GROUP and TEXT, or --replay FILE")
+        if arguments.get("speed"):
+            raise UsageError("--speed only works with --replay FILE")
+        return []
+    if arguments["group"] or arguments["key"] or arguments["payload_format"] or arguments["priority"] != "normal":
+        raise UsageError("--replay takes everything from the file: omit GROUP, TEXT, --key, --priority and --format")
+    return [arguments["replay"]]
 
 
 @network_command(
     "publish",
     "publish a message to a group (topic), and wait until its subscribers' nodes acknowledge it",
-    Argument("group", "the name of the group (topic), such as sensors.hall.temp", "GROUP"),
-    TEXT,
+    Argument("group", "the name of the group (topic), such as sensors.hall.temp", "GROUP", options={"required": False}),
+    msgspec.structs.replace(TEXT, options={"required": False}),
     Argument(
         "--key",
         "the message key: publishers retain the last message of each key",
@@ -142,25 +211,83 @@ async def request(
         "LEVEL",
         options={"choices": ["low", "normal", "high", "critical"], "default": "normal"},
     ),
+    FORMAT,
+    Argument(
+        "--replay",
+        "instead of GROUP and TEXT: publish what 'zmesh listen --json' has recorded; - is standard input",
+        "FILE",
+        str,
+    ),
+    Argument(
+        "--speed",
+        "with --replay: how many times faster than recorded, or max (default: 1)",
+        "FACTOR",
+        parse_as(lambda text: math.inf if text == "max" else positive(text), "a positive number, or max"),
+    ),
+    files=_files_to_publish,
 )
 async def publish(
-    context: CommandContext, group: str, payload: bytes, key: str = "", durable: bool = False, priority: str = "normal"
+    context: CommandContext,
+    group: str,
+    files: Mapping[str, bytes],
+    payload: bytes = b"",
+    key: str = "",
+    durable: bool = False,
+    priority: str = "normal",
+    payload_format: str | None = None,
+    replay: str | None = None,
+    speed: float | None = None,
 ) -> Reports:
     _check_disk(context, durable)
+    if replay is not None:
+        yield await _replay(context, files[replay], replay, speed or 1.0, durable)
+        return
+    encoding = _encoding_of(payload, payload_format)
+    rank = zmesh.MessagePriority[priority.upper()]
     async with context.agent() as agent:
         await context.wait_for_sync()
-        receipt = await agent.publish(
-            group, payload, key=key, priority=zmesh.MessagePriority[priority.upper()], durable=durable
-        )
+        receipt = await agent.publish(group, payload, key=key, priority=rank, durable=durable, encoding=encoding)
         if not durable:
             await receipt.delivered(context.timeout_s)
     line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
     yield Report("published", [line], {"message_id": receipt.message_id, "group": group})
 
 
+async def _replay(context: CommandContext, data: bytes, name: str, speed: float, durable: bool) -> Report:
+    """Publish a recording at its original pace. Nothing is published unless the whole file is valid."""
+    from zmesh.tools.commands.recordings import read_recording  # It imports the messaging package.
+
+    messages, warnings = await asyncio.to_thread(read_recording, data, name)
+    if durable and any(each.key for each in messages):
+        raise UsageError("--durable cannot replay this recording, because durable messages have no keys")
+    for report in warning_reports(warnings):
+        context.show(report)
+    clock = asyncio.get_running_loop().time
+    receipts = {}
+    async with context.agent() as agent:
+        await context.wait_for_sync()
+        due = clock()
+        for previous, each in pairwise([messages[0], *messages]):
+            if previous.time_ms is not None and each.time_ms is not None:
+                due += max(0, each.time_ms - previous.time_ms) / 1000 / speed
+            await asyncio.sleep(due - clock())
+            receipts[each.group] = await agent.publish(
+                each.group,
+                each.payload_bytes(),
+                key=each.key,
+                priority=zmesh.MessagePriority[each.priority.upper()],
+                durable=durable,
+                encoding=Encoding[each.format.upper()],
+            )
+        for receipt in () if durable else receipts.values():
+            await receipt.delivered(context.timeout_s)
+    line = f"published {len(messages):,} messages to {zmesh.security.some_of([f'#{each}' for each in receipts])}"
+    return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
+
+
 @network_command(
     "listen",
-    "print broadcasts and messages until interrupted",
+    "print broadcasts and messages until interrupted; skips messages rather than slow a publisher",
     Argument(
         "--group",
         "also subscribe to this group (topic); may be repeated; 'sensors.>' matches all groups under sensors",
@@ -175,7 +302,10 @@ async def publish(
         "--id", "the agent id to listen as (default: a random one)", "AGENT", parse_agent_id, {"dest": "agent_id"}
     ),
     Argument("--count", "stop after N messages", "N", whole_number),
-    Argument("--newest", "skip published messages that have been superseded by newer ones", options=SWITCH),
+    (
+        Argument("--newest", "skip published messages that have been superseded by newer ones", options=SWITCH),
+        Argument("--lossless", "subscribe like any agent: publishers wait if this command is slow", options=SWITCH),
+    ),
     is_endless=True,
 )
 async def listen(
@@ -186,20 +316,88 @@ async def listen(
     agent_id: int | None,
     count: int | None,
     newest: bool = False,
+    lossless: bool = False,
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
-    async with context.listener(agent_id) as agent:
-        agent.on_missed(lambda missed: context.show(missed_report(missed)))
-        for name in group:
-            await agent.join_group(name, last=last or 0, last_values=last_values, newest=newest)
+    from zmesh.gateway.services.topics import observing  # It imports the node.
+
+    _show_hints(context, group)
+    async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
+        items: AsyncIterator[AgentMessage | MissedMessages] = agent
+        if newest or lossless:
+            agent.on_missed(lambda missed: context.show(missed_report(missed)))
+            for name in group:
+                await agent.join_group(name, last=last or 0, last_values=last_values, newest=newest)
+        else:
+            has_id = agent_id is not None
+            items = await stack.enter_async_context(
+                observing(context.network, agent, group, last=last or 0, last_values=last_values, keeps_durable=has_id)
+            )
         listening = {"agent_id": agent.agent_id, "groups": list(group)}
         yield Report("listening", [f"listening as agent {agent.agent_id}"], listening)
         received = 0
-        async for message in agent:
-            yield message_report(message)
+        async for item in items:
+            if isinstance(item, MissedMessages):
+                yield missed_report(item, is_observer=True)
+                continue
+            yield message_report(item)
             received += 1
             if received == count:
                 return
+
+
+def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
+    for report in warning_reports([hint for hint in map(mqtt_hint, patterns) if hint]):
+        context.show(report)
+
+
+@network_command(
+    "topics",
+    "list topics with their publishers, subscribers, rates and slow subscribers",
+    Argument(
+        "pattern",
+        "a wildcard such as 'sensors.>', or the name of one topic to see its details",
+        "TOPIC",
+        options={"nargs": "?", "default": ">"},
+    ),
+    listed_as="topics",
+)
+async def topics(context: CommandContext, pattern: str = ">") -> Reports:
+    from zmesh.gateway.services.topics import list_topics  # It imports the node.
+
+    _show_hints(context, [pattern])
+    await context.wait_for_sync()
+    listing = await list_topics(context.rights, pattern, context.timeout_s)
+    columns = ["TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW"]
+    heading, *lines = table([columns, *map(_topic_row, listing.topics)])
+    matching = "" if pattern == ">" else f" that matches {pattern!r}"
+    yield Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])
+    for line, topic in zip(lines, listing.topics, strict=True):
+        details = _topic_details(topic) if topic.topic == pattern != ">" else []
+        yield Report("topic", [line, *details], msgspec.to_builtins(topic))
+    for report in unreached_reports(zmesh.security.Reach((), tuple(listing.unreached))):
+        yield report
+
+
+def _topic_row(topic: TopicSummary) -> list[str]:
+    publishers = [each.node_id for each in topic.publishers]
+    nodes = Counter(each.node_id for each in topic.subscribers)
+    subscribers = [name if count == 1 else f"{name} ({count})" for name, count in nodes.items()]
+    slow = [f"{each.name} on {each.node_id}" for each in topic.subscribers if each.is_slow]
+    names = (zmesh.security.some_of(each) if each else "-" for each in (publishers, subscribers, slow))
+    return [topic.topic, f"{topic.messages_per_s:,.1f}", f"{topic.bytes_per_s / 1000:,.1f}", *names]
+
+
+def _topic_details(topic: TopicSummary) -> list[str]:
+    rows = []
+    for source in topic.publishers:
+        activity = f"{source.messages:,} messages, the latest {source.idle_s:,.1f} s ago"
+        rows.append(["  publisher", source.node_id, ", ".join(source.agents) or "-", activity])
+    for each in topic.subscribers:
+        mode = f"{each.mode} {each.queue}".strip()
+        state = f"{each.pattern} ({mode}), {each.waiting:,} waiting{', slow' if each.is_slow else ''}"
+        rows.append(["  subscriber", each.node_id, each.name, state])
+    return table(rows)
 
 
 def _parse_group(word: str) -> str:

@@ -78,10 +78,10 @@ class CommandContext:
             yield agent
 
     @contextlib.asynccontextmanager
-    async def listener(self, agent_id: int | None) -> AsyncIterator[Agent]:
+    async def listener(self, agent_id: int | None, metadata: Mapping[str, str] | None = None) -> AsyncIterator[Agent]:
         """A new agent, whose messages the command reads."""
         agent = await self.network.register_agent(
-            free_agent_id(self.network, "client") if agent_id is None else agent_id
+            free_agent_id(self.network, "client") if agent_id is None else agent_id, metadata=metadata
         )
         try:
             yield agent

@@ -340,7 +340,11 @@ class Argument(msgspec.Struct, frozen=True):
         given = dict(self.options)
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
-        parser.add_argument(self.name, help=self.help, **given)
+        # Unlike a positional argument with nargs="?", one that is not required can still follow an option.
+        is_required = given.pop("required", None)
+        action = parser.add_argument(self.name, help=self.help, **given)
+        if is_required is not None:
+            action.required = is_required
 
     def _parse_for_argparse(self, text: str) -> Any:
         try:
@@ -458,6 +462,7 @@ TOPICS = {
         "request",
         "publish",
         "listen",
+        "topics",
         "say",
         "join",
         "leave",

@@ -23,6 +23,7 @@ from zmesh.base.model import (
     clean,
     payload_fields,
 )
+from zmesh.gateway.services.summaries import summarize
 from zmesh.tools.framework.console import Incomplete, Report
 
 if TYPE_CHECKING:
@@ -180,16 +181,42 @@ def message_report(message: AgentMessage) -> Report:
         "retained": message.retained,
         "message_type": message.message_type.name.lower(),
         "message_id": message.message_id,
-        **payload_fields(message.payload),
+        "priority": message.priority.name.lower(),
+        **value_fields(message),
     }
-    return Report("message", [f"{_kind(message)} from {sender}: {payload_text(message.payload)}"], fields, timed=True)
+    summary = clean(summarize(message.payload, message.encoding))
+    return Report("message", [f"{_kind(message)} from {sender}: {summary}"], fields, timed=True)
 
 
-def missed_report(missed: MissedMessages) -> Report:
+# The JSON of a picture would take a second to write. The field ``payload`` always has the whole message.
+MAX_VALUE_BYTES = 64 * 1024
+
+
+def value_fields(message: AgentMessage) -> dict[str, object]:
+    """The payload of a message for JSON, with its label, and with its decoded value if that is small and valid."""
+    fields = {**payload_fields(message.payload), "format": message.encoding.name.lower()}
+    if not message.encoding:
+        return fields
+    if len(message.payload) > MAX_VALUE_BYTES:
+        return fields | {"value_error": f"payloads above {MAX_VALUE_BYTES:,} bytes are not decoded"}
+    from zmesh.functions.encoding import Mismatch, payload_as_json  # Most commands decode no values.
+
+    try:
+        value = msgspec.json.decode(payload_as_json(message.payload, message.encoding))
+        # The command socket cannot carry every JSON value: its integers have 64 bits.
+        msgspec.msgpack.encode(value)
+    except (Mismatch, msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+        return fields | {"value_error": str(error)}
+    return fields | {"value": value}
+
+
+def missed_report(missed: MissedMessages, *, is_observer: bool = False) -> Report:
     """Messages that this node will never get, and why."""
     of = "broadcasts" if missed.group is None else f"messages of #{missed.group}"
     why = "denied by the policy" if missed.was_forbidden else "this subscriber was too slow, or was disconnected"
     text = f"! missed {missed.count:,} {of} from {missed.node_id}: {why}"
+    if is_observer and not missed.was_forbidden:
+        text = f"! skipped {missed.count:,} {of} from {missed.node_id} (with --lossless, the publisher waits instead)"
     return Report("missed", [text], msgspec.to_builtins(missed), timed=True)
 
 

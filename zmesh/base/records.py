@@ -163,6 +163,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
     supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
     places_by_machine: bool = False  # without a placement epoch, it places shards on one node of each machine
+    supports_observers: bool = False  # it serves observers of groups, and answers AskTopics
 
     @property
     def is_truncated(self) -> bool:

@@ -41,6 +41,7 @@ from zmesh.node.admin.policy import MeshPolicy
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.node.admin.recovery import RecoveryService
 from zmesh.node.admin.stall_detection import StallDetector
+from zmesh.node.admin.topic_list import TopicList
 from zmesh.node.administrator import Administrator
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.files.file_service import FileService
@@ -210,6 +211,7 @@ class Node:
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
         self.history = HistoryCollector(plane, registry, self.rpc)
+        self.topic_list = TopicList(plane, registry, self.rpc, self.agent_manager.groups)
         self.recovery = RecoveryService(plane, registry, self.rpc, self.auditor, lambda: self.state_host)
         self.inventory = MeshInventory(plane, registry, self.home, self.rpc)
         self._stall_detector = StallDetector(

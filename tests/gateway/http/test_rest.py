@@ -116,6 +116,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
             ("send", "POST", "/v1/send/echo?until=handled&priority=high&ttl_ms=9000", b"hi"),
             ("send", "POST", "/v1/send/7?durable=true&until=handled", b"hi"),
             ("publish", "POST", "/v1/publish/lab.news?key=a", b"hi"),
+            ("topics", "GET", "/v1/topics", None),
             ("put", "PUT", "/v1/state/rooms/hall", b"\xff"),
             ("put", "PUT", "/v1/state/door?strong=true", b"1234"),
             ("value", "GET", "/v1/state/rooms/hall", None),
@@ -144,7 +145,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
                 check(description, operation, answer.status, answer.content_type, data)
                 answers[method, url] = answer.status, data
         others = [path for name, path in description["paths"].items() if "job" not in name]  # see test_job*.py
-        assert {operation for operation, *_ in calls} | {"events", "live", "stream", "listen", "watch"} == {
+        assert {operation for operation, *_ in calls} | {"events", "live", "stream", "listen", "watch", "tail"} == {
             each["operationId"] for path in others for each in path.values()
         }
         assert answers["GET", "/v1/state/door?strong=true"] == (200, b"1234")

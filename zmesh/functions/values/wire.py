@@ -374,6 +374,11 @@ def may_contain(payload: Payload, mark: bytes) -> bool:
     return mark[0] in data and mark in data
 
 
+def has_few_items(payload: Payload, limit: int) -> bool:
+    """Whether MessagePack has at most this many items. An array or a string is one item."""
+    return next(islice(_item_starts(payload), limit, None), None) is None
+
+
 def is_snapshot(data: Payload) -> bool:
     """Whether recorded data is in the form of the module ``snapshots``."""
     if not data or not (0xC7 <= data[0] <= 0xC9 or 0xD4 <= data[0] <= 0xD8):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -14,11 +16,14 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
 from zmesh import (
+    AgentMessage,
     Explanation,
     FunctionHistory,
     Holder,
     Incident,
     Loss,
+    MissedMessages,
+    NetworkError,
     StrongStatus,
     UsageError,
 )
@@ -28,6 +33,8 @@ from zmesh.gateway.http.rest import NoParams, json_response
 from zmesh.gateway.http.sse import Events, event_stream
 from zmesh.gateway.services.functions import ASK, is_hidden
 from zmesh.gateway.services.mesh_view import LiveMesh
+from zmesh.gateway.services.summaries import summarize
+from zmesh.gateway.services.topics import TopicListing, list_topics, observing
 from zmesh.security import Act, AuditEntry, Keystore
 
 # -- the page ----------------------------------------------------------------------------------------------------------
@@ -46,6 +53,7 @@ PAGE_FILES: Final = (
     "charts.js",
     "overview.js",
     "nodes.js",
+    "topics.js",
     "operations.js",
     "mesh.js",
     "routes.js",
@@ -174,6 +182,92 @@ def _newest(items: Sequence[object], count: int) -> list[object]:
 def _check_operator(request: Request) -> None:
     """Raise ``Refused`` unless the caller may see faults and the acts of others, which are for the mesh's operators."""
     caller_of(request).check(Act.ADMINISTER, "the mesh")
+
+
+# -- topics ------------------------------------------------------------------------------------------------------------
+
+TOPICS_TIMEOUT_S: Final = 2.0
+# A tail sends at most this many messages per interval, which is more than a person can read.
+TAIL_MESSAGES: Final = 50
+TAIL_INTERVAL_S: Final = 0.2
+
+
+class TopicParams(QueryParams, frozen=True):
+    pattern: Annotated[str, Meta(description="a topic, or a wildcard such as sensors.>")] = ">"
+
+
+class TailParams(TopicParams, frozen=True):
+    last: Annotated[int, Meta(ge=0, le=1000, description="start with this many retained messages of each topic")] = 0
+
+
+class TailMessage(Struct, frozen=True):
+    """A published message. ``summary`` is its value as abbreviated JSON, or its bytes as text."""
+
+    group: str
+    key: str
+    from_node: str
+    time_ms: int
+    summary: str
+
+
+class TailBatch(Struct, frozen=True):
+    """The latest messages, and how many were skipped since the previous event."""
+
+    messages: list[TailMessage]
+    skipped: int
+
+
+@operation("GET", "/v1/topics", TopicParams, TopicListing)
+async def topics(request: Request, params: TopicParams) -> Response:
+    """The topics that you may subscribe to, with their publishers, subscribers and rates."""
+    return json_response(await list_topics(caller_of(request), params.pattern, TOPICS_TIMEOUT_S))
+
+
+@operation("GET", "/v1/tail", TailParams, {"messages": TailBatch})
+async def tail(request: Request, params: TailParams) -> Response:
+    """Watch summaries of a topic's messages without slowing its publishers. The first event confirms the start."""
+    caller_of(request).check(Act.SUBSCRIBE, params.pattern)
+    return await event_stream(request, _tail_events(request, params))
+
+
+async def _tail_events(request: Request, params: TailParams) -> Events:
+    gateway = gateway_of(request)
+    latest: deque[TailMessage] = deque(maxlen=TAIL_MESSAGES)
+    published = 0
+    changed = asyncio.Event()
+
+    async def collect(items: AsyncIterator[AgentMessage | MissedMessages]) -> None:
+        nonlocal published
+        async for item in items:
+            if item.group is None:
+                continue
+            published += item.count if isinstance(item, MissedMessages) else 1
+            if isinstance(item, AgentMessage):
+                sender = item.sender_node or gateway.network.node_id
+                summary = summarize(item.payload, item.encoding)
+                latest.append(TailMessage(item.group, item.key, sender, item.timestamp, summary))
+            changed.set()
+
+    agent = await gateway.network.register_agent(metadata={"kind": "gateway", "name": "dashboard"})
+    try:
+        async with contextlib.AsyncExitStack() as stack:
+            items = await stack.enter_async_context(
+                observing(gateway.network, agent, [params.pattern], last=params.last)
+            )
+            collecting = gateway.tasks.spawn(collect(items))
+            stack.push_async_callback(asyncio.wait, [collecting])
+            stack.callback(collecting.cancel)
+            while True:
+                batch = TailBatch(list(latest), published - len(latest))
+                published = 0
+                latest.clear()
+                changed.clear()
+                yield "messages", batch
+                await asyncio.sleep(TAIL_INTERVAL_S)
+                await changed.wait()
+    finally:
+        with contextlib.suppress(NetworkError):  # The network may have been left.
+            await agent.close()
 
 
 # -- metrics -----------------------------------------------------------------------------------------------------------

@@ -13,5 +13,7 @@ frontend can forget a check or reveal more than another. Nothing here depends on
 - ``jobs.py``: the jobs that a client may start, see and change.
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
+- ``topics.py``: listing topics, and observing them.
+- ``summaries.py``: payloads as one line for people.
 - ``mesh_view.py``: snapshots of the mesh with its rates, for the live page.
 """

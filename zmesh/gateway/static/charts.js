@@ -1,7 +1,7 @@
-// Bar charts of 60 values: large ones with axes, and sparklines for tables.
+// Bar charts of 60 values: large ones with axes, and sparklines for tables. Line charts for the values of topics.
 
 import { element, reconcile, set, write } from "./elements.js";
-import { known } from "./tables.js";
+import { clock, known } from "./tables.js";
 
 const BARS = 60;
 const MINUTE_MS = 60_000;
@@ -86,4 +86,24 @@ export function drawChart(figure, { title, headline, note, series, format, start
     if (step) selectNearest(selected() < 0 ? BARS : selected() + step);
   };
   select(selected());
+}
+
+const precise = new Intl.NumberFormat(undefined, { maximumSignificantDigits: 8 });
+const rounded = new Intl.NumberFormat(undefined, { notation: "compact", maximumSignificantDigits: 4 });
+
+/** Update a `chart` with a line through points of [time in ms, value]. The axes span the points. */
+export function drawLine(figure, title, points) {
+  const [caption, yAxis, svg, xAxis] = figure.children;
+  points.sort((one, other) => one[0] - other[0]);
+  const values = points.map(([, value]) => value);
+  const [low, high] = [Math.min(...values), Math.max(...values)];
+  const [start, end] = [points[0][0], points.at(-1)[0]];
+  const share = (value, from, to) => (to > from ? (value - from) / (to - from) || 0 : 0.5);
+  const line = points.map(([ms, value]) => `${BARS * share(ms, start, end)} ${100 - 100 * share(value, low, high)}`);
+  const texts = [title, precise.format(values.at(-1)), `from ${precise.format(low)} to ${precise.format(high)}`];
+  texts.forEach((label, index) => write(caption.children[index], label));
+  [high, (high + low) / 2, low].forEach((value, index) => write(yAxis.children[index], rounded.format(value)));
+  [start, (start + end) / 2, end].forEach((ms, index) => write(xAxis.children[index], clock(ms)));
+  set(svg, { "aria-label": texts.join(", "), class: "line" });
+  set(svg.firstChild ?? svg.appendChild(element("svg:path")), { d: `M${line.join("L")}h0` });
 }

@@ -14,6 +14,7 @@ import { auditLog, incidentList, leaderList, requestForm, stateList } from "./op
 import { overview } from "./overview.js";
 import { currentRoute, href, tokenIn, withFilters } from "./routes.js";
 import { clock, plural } from "./tables.js";
+import { TopicPage, topicList } from "./topics.js";
 
 const POLL_MS = 3000;
 const TYPING_MS = 150; // after a change of a filter, until the view is loaded
@@ -30,6 +31,8 @@ const VIEWS = {
   jobs: jobList,
   job: new JobPage(),
   schedules: scheduleList,
+  topics: topicList,
+  topic: new TopicPage(),
   nodes: nodeList,
   node: nodePage,
   agents: agentList,
@@ -57,6 +60,7 @@ function viewId() {
   const [name, ...rest] = route.parts;
   if (name === "jobs" && rest.length > 1) return "job";
   if (name === "functions" && rest.length) return "function";
+  if (name === "topics" && rest.length) return "topic";
   return name === "nodes" && rest.length ? "node" : name;
 }
 

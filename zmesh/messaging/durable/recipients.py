@@ -221,6 +221,8 @@ class Recipients:
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
         if older:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
+        else:
+            self._groups.publisher.count_durable(from_agent, group, len(data))
         return receipt
 
     def _sealed(

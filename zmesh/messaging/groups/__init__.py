@@ -13,6 +13,8 @@ the latest message of each key. A *broadcast* is a topic that all agents receive
 - ``slow_consumers``: keeps one slow agent from stalling a group.
 - ``queue_groups``: load balancing and redelivery within a queue group.
 - ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
+- ``observer_feeds``, ``observers``: the two sides of watching a group without slowing its publishers.
+- ``topic_meter``: the rate of a topic.
 - ``retention``: which messages are retained for late joiners.
 - ``unicast``: published messages that are sent over links instead of the PUB socket.
 - ``broadcast_trees``: broadcasts in a mesh that is too large for all nodes to subscribe to each other.

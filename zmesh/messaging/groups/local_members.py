@@ -351,6 +351,20 @@ class LocalMembers:
             first += length
         return held
 
+    def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
+        """The messages that ``deliver`` would hand to a member of a group, for an observer."""
+        opened = self._open(origin, frame)
+        if opened is None or frame.is_durable:
+            return
+        first = frame.first
+        for record_group in opened.record_groups:
+            if self._runtime.access.may_publish(origin.node_id, origin.group, record_group.from_agent):
+                messages = published_messages(record_group, first, frame.timestamp, origin, None)
+                yield from with_priority(messages, frame.priority)
+            else:
+                self._refuse(origin, record_group, first)
+            first += len(record_group.payloads)
+
     def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
         """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
         if frame.options is None or frame.options.message_type < SEALED:

@@ -42,6 +42,8 @@ from zmesh.messaging.groups.local_members import (
     group_of,
     topic_of,
 )
+from zmesh.messaging.groups.observer_feeds import ObserverFeeds
+from zmesh.messaging.groups.observers import Observer, Observers
 from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
 from zmesh.messaging.groups.retention import Retention, RetentionRules
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
@@ -51,9 +53,15 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
 from zmesh.messaging.outbox import BYTES
-from zmesh.messaging.protocol.frames import BroadcastOptions, MessageReport, TopicControl, TopicControlKind
+from zmesh.messaging.protocol.frames import (
+    BroadcastOptions,
+    MessageReport,
+    TopicControl,
+    TopicControlKind,
+    TopicRecordGroup,
+)
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import RetainedRequest
+from zmesh.messaging.protocol.topic_codec import ObserveRequest, RetainedRequest
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
@@ -84,6 +92,7 @@ CHECK_INTERVAL_S: Final = 0.05  # between two checks of reminders and repeated r
 # A publisher that never has to wait yields to the loop this often, if conflating subscribers depend on that.
 PAUSE_S: Final = 0.002
 PAUSE_TICKS: Final = 4  # to read their requests, choose a round, start its task, and send it
+OBSERVERS_WAIT_S: Final = 1.0  # A leaving node sends to its observers for at most this long.
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
 
 
@@ -144,12 +153,15 @@ class Groups:
         self._conflating_subscribers = ConflatingSubscribers(
             runtime, plane.mailboxes, self._members, unicast, self._conflating_publisher
         )
+        self._observers = Observers(plane, unicast)
+        self.slow_consumers = self._members.slow_consumers
         self.subscriptions = Subscriptions(
             runtime,
             links,
             plane.mailboxes,
             self._members,
             self._conflating_subscribers,
+            self._observers,
             unicast,
             self.trees.position_of,
         )
@@ -184,6 +196,7 @@ class Groups:
             topic.flush()
         self._conflating_publisher.send_all()
         until = self._runtime.clock() + timeout_s
+        await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
         while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # once, and briefly
             await asyncio.sleep(PAUSE_S)
 
@@ -308,16 +321,29 @@ class Groups:
 
     def memberships(self) -> list[tuple[str, int]]:
         """The groups and patterns that agents here have joined, each with an agent, but not those joined in a queue."""
-        return self._members.all() + self._conflating_subscribers.all()
+        return self._members.all() + self._conflating_subscribers.all() + self._observers.members.all()
+
+    def subscribers(self) -> Iterator[tuple[str, int, str, str]]:
+        """Each subscription of an agent here: its group or pattern, the agent, its mode, and its queue or ""."""
+        yield from ((group, agent_id, "all", "") for group, agent_id in self._members.all())
+        yield from ((group, agent_id, "newest", "") for group, agent_id in self._conflating_subscribers.all())
+        yield from ((group, agent_id, "observer", "") for group, agent_id in self._observers.members.all())
+        for agent_id, queues in self._in_queues.items():
+            yield from ((group, agent_id, "queue", queue) for group, queue in queues.items())
 
     def is_member(self, agent_id: int, group: str) -> bool:
         """Whether an agent here has joined a group, by its name or by a pattern, but not in a queue."""
         is_conflating = any(subscriber.agent_id == agent_id for subscriber in self._conflating_subscribers.of(group))
-        return is_conflating or self._members.is_received_by(agent_id, topic_of(group))
+        is_observer = self._observers.members.is_received_by(agent_id, topic_of(group))
+        return is_conflating or is_observer or self._members.is_received_by(agent_id, topic_of(group))
 
     @property
     def _is_in_groups(self) -> bool:
-        return self._members.is_in_groups or bool(self._conflating_subscribers.by_topic)
+        return (
+            self._members.is_in_groups
+            or self._observers.members.is_in_groups
+            or bool(self._conflating_subscribers.by_topic)
+        )
 
     async def publish_sealed(
         self,
@@ -356,6 +382,8 @@ class Groups:
         """End the subscriptions that the new policy forbids, and renew those that it allows again."""
         self.publisher.policy_changed()
         self.subscriptions.policy_changed()
+        for observer in self._observers.by_id.values():
+            observer.policy_changed()
         self._reconcile_pauses()
 
     def _reconcile_pauses(self) -> None:
@@ -533,6 +561,22 @@ class Groups:
         self._runtime.loop.call_soon(subscribe)
         return await subscribed
 
+    async def observe(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
+        """Make an agent an observer of groups until it is closed. Raises ``Refused``, ``UsageError``."""
+        for group in groups:
+            self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent_id)
+        observer = self._observers.add(agent_id, groups, last)
+        for group in groups:
+            self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
+        if self._is_wide and groups:
+            self._connect_all(is_in_groups=True)
+        await asyncio.sleep(0)  # This node's own publisher gets the request in the next tick.
+        with suppress(TimeoutError):  # A silent peer gets the request later.
+            async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
+                for confirmed in self.subscriptions.announce_observers():
+                    await confirmed.wait()
+        return observer
+
     def _join_queue(self, agent: GroupMember, group: str, queue: str, last: int) -> None:
         if last:
             raise UsageError(
@@ -579,6 +623,9 @@ class Groups:
             or self._conflating_subscribers.leave(agent_id, topic, is_closed=is_closed)
         ):
             return []
+        return self._release_topic(topic)
+
+    def _release_topic(self, topic: bytes) -> list[str]:
         if self._pauses:
             self._reconcile_pauses()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
@@ -590,6 +637,9 @@ class Groups:
         """Remove a closed agent from all groups."""
         for topic in self._members.topics_of(agent_id) + self._conflating_subscribers.topics_of(agent_id):
             self._remove_member(agent_id, topic, is_closed=True)
+        publishers = (name for name, peer in self.subscriptions.peers.items() if peer.supports_observers)
+        for topic in self._observers.remove(agent_id, publishers):
+            self._release_topic(topic)
         self._record_queues(agent_id, {})
         replays = self.subscriptions.replays
         replays.drop(replays.of(agent_id), is_closed=True)
@@ -656,7 +706,11 @@ class Groups:
 
     def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
         self.subscriptions.connect(
-            record.node_id, record.incarnation, address, supports_conflation=self._max_unicast_bytes_of(record) > 0
+            record.node_id,
+            record.incarnation,
+            address,
+            supports_conflation=self._max_unicast_bytes_of(record) > 0,
+            supports_observers=record.supports_observers,
         )
 
     def _max_unicast_bytes_of(self, record: NodeRecord) -> int:
@@ -700,6 +754,7 @@ class Groups:
         self.trees.forget_member(node_id)
         self.subscriptions.disconnect(node_id)
         self.publisher.forget_peer(node_id)
+        self.publisher.observers.forget_peer(node_id)
 
     # -- reports on messages -------------------------------------------------------------------------------------------
 
@@ -777,6 +832,7 @@ class Publisher:
         self.conflating_publisher = conflating_publisher = ConflatingPublisher(
             runtime, links, unicast, self._publish_socket
         )
+        self.observers = ObserverFeeds(runtime, links, unicast, away)
         self._topics: dict[bytes, PublishedTopic] = {}
         self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
         self._tidy_at = SPARE_TOPICS
@@ -799,10 +855,12 @@ class Publisher:
             unicast,
             self._large,
             conflating_publisher,
+            self.observers,
             TopicFlusher(runtime, links),
         )
         self._parts = TopicParts(runtime, links, plane.mailboxes, *channels, self._behind, away)
         unicast.register(RetainedRequest, self._offer_retained)
+        unicast.register(ObserveRequest, self._update_observer)
 
     def start(self) -> None:
         self._publish_socket.start()
@@ -881,6 +939,17 @@ class Publisher:
             if topic.retained is not None and topic.matches(pattern):
                 records = topic.retained.last_records(control.last)
                 self.conflating_publisher.offer_retained(node_id, control.topic, topic.origin.group or "", records)
+
+    def _update_observer(self, node_id: str, request: ObserveRequest, _body: bytes | None) -> None:
+        feed = self.observers.update(node_id, request)
+        if feed is not None and request.last:
+            for group, topic in self.published.items():
+                if group is not None and topic.retained is not None and feed.matches(group):
+                    feed.offer_retained(group, topic.retained.last_records(request.last))
+
+    def count_durable(self, from_agent: int, group: str, size: int) -> None:
+        """Add a durable message, which is not sent in a frame, to the rate of its topic."""
+        self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # before the publisher stops waiting for the whole node
+BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
 CHECK_INTERVAL_S: Final = 0.25
 MAX_GAPS: Final = 1000  # of one agent, each of one publisher and group; further ones are reported at once
 
@@ -147,6 +148,14 @@ class SlowConsumers:
     def never_stall_for(self, agent_id: int) -> None:
         """Stop waiting for this agent when it is stuck, even if it is the only receiver."""
         self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
+
+    def is_behind(self, agent_id: int) -> bool:
+        """Whether an agent is a slow consumer, or has not caught up with some publisher for ``BEHIND_S``."""
+        consumer = self._consumers.get(agent_id)
+        if consumer is None:
+            return False
+        limit = self._runtime.clock() - BEHIND_S
+        return consumer.lagged_bytes > 0 or any(credit.since <= limit for credit in consumer.credits_held.values())
 
     def forget(self, agent_id: int) -> None:
         """Forget an agent that was closed."""

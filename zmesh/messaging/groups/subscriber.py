@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -32,6 +32,7 @@ from zmesh.messaging.groups.local_members import (
     retained_batch,
     topic_of,
 )
+from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link import LinkTable
@@ -94,6 +95,7 @@ class Subscriptions:
         mailboxes: Mailboxes,
         members: LocalMembers,
         conflating_subscribers: ConflatingSubscribers,
+        observers: Observers,
         unicast: UnicastChannel,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
@@ -102,6 +104,7 @@ class Subscriptions:
         self._links = links
         self._members = members
         self._conflating_subscribers = conflating_subscribers
+        self._observers = observers
         self._tree_position = tree_position
         self._hears_broadcasts = True  # by subscription; False if they come along trees
         self._newcomers = Newcomers(runtime)
@@ -128,7 +131,13 @@ class Subscriptions:
         return None if peer is None else peer.feeds.get(topic)
 
     def connect(
-        self, node_id: str, incarnation: int, address: PeerAddress | None, *, supports_conflation: bool
+        self,
+        node_id: str,
+        incarnation: int,
+        address: PeerAddress | None,
+        *,
+        supports_conflation: bool,
+        supports_observers: bool,
     ) -> None:
         """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
 
@@ -148,13 +157,44 @@ class Subscriptions:
             self.receive,
             self.report_later,
             supports_conflation,
+            supports_observers,
         )
+        self._announce_observers(peer)
         for topic in (
             *self._conflating_subscribers.by_topic,
             *reversed(self._members.topics),
         ):  # groups before the broadcast
             if topic != BROADCAST_TOPIC or self._hears_broadcasts:
                 self._subscribe(peer, topic)
+
+    def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
+        """Request what this node's observers watch. Returns events that are set when the peer has confirmed that."""
+        if not peer.supports_observers:
+            topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
+            return [self._subscribe(peer, topic).answered for topic in topics]
+        if not self._observers.members.is_in_groups:
+            return []
+        confirmed = peer.expect_observers()
+
+        async def announce() -> None:
+            await self._observers.announce(peer.node_id)
+            confirmed.set()
+            if self.peers.get(peer.node_id) is peer:
+                peer.ask_for_broadcasts()
+                if not self._hears_broadcasts and not peer.feeds:
+                    self.decline_broadcasts(peer.node_id, peer.incarnation)
+
+        self._runtime.tasks.spawn(announce())
+        return [confirmed]
+
+    def announce_observers(self) -> list[asyncio.Event]:
+        """``_announce_observers`` at all peers, without the events of peers that are away."""
+        return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
+
+    def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
+        """The agents that receive a peer's feeds. These include the observers if the peer has an earlier version."""
+        peer = self.peers.get(node_id)
+        return (self._members,) if peer is None or peer.supports_observers else (self._members, self._observers.members)
 
     def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
         topic = peer.topic_for(topic)
@@ -163,8 +203,9 @@ class Subscriptions:
         if topic[0] == CONFLATED and feed.is_confirmed:
             self._conflating_subscribers.ask_retained(peer.node_id, topic)
         if is_new and topic[0] == GROUP:
-            for agent_id, last in self._members.retained_wanted(topic).items():
-                self.replays.start(feed, agent_id, last, is_new=True)
+            for members in self._member_tables(peer.node_id):
+                for agent_id, last in members.retained_wanted(topic).items():
+                    self.replays.start(feed, agent_id, last, is_new=True)
         if topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
             feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
         return feed
@@ -201,6 +242,7 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is not None:
             peer.ask_again()
+            self._announce_observers(peer)
         self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
@@ -237,12 +279,14 @@ class Subscriptions:
 
     # -- groups --------------------------------------------------------------------------------------------------------
 
-    def replay(self, topic: bytes, agent_id: int, last: int) -> None:
+    def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
         """Request ``last`` retained messages for an agent that joins a group, from the feeds that exist already."""
         pattern = group_of(topic) if topic[0] == PATTERN else None
         if not last:
             return
         for peer in self.peers.values():
+            if is_observer and peer.supports_observers:
+                continue
             for feed in peer.feeds.values():  # feeds for other agents, or for another pattern of this one
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
@@ -274,7 +318,7 @@ class Subscriptions:
     def _is_received(self, peer: PeerSubscription, topic: bytes) -> bool:
         if topic[0] == CONFLATED:
             return topic in self._conflating_subscribers.by_topic
-        if self._members.is_received(topic):
+        if any(members.is_received(topic) for members in self._member_tables(peer.node_id)):
             return True
         if peer.supports_conflation:
             return False
@@ -415,6 +459,7 @@ class Subscriptions:
         """Forget groups without new messages. The publisher names them again when it publishes to them."""
         now = self._runtime.clock()
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
+        joined.update(self._observers.members.topics)
         if now < peer.idle_until:
             return
         idle = {
@@ -457,7 +502,8 @@ class Subscriptions:
                     detail=why if feed.was_forbidden else "",
                     from_node=node_id,
                 )
-                self._members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
+                for members in self._member_tables(node_id):
+                    members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
                 logger.warning("lost %d message(s) from node %s in %s: %s", effect.count, node_id, where, why)
                 if feed.was_forbidden:
                     self._replay_missed(feed, range(expected, expected + effect.count))
@@ -473,6 +519,10 @@ class Subscriptions:
         # Delivering may release the credit of other messages, so count only afterwards.
         if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
             feed.hold(held_bytes, self._members.count(feed.topic))
+        if self._observers.by_id and feed.origin.group is not None:
+            for observers in self._member_tables(feed.node_id)[1:]:
+                if held_bytes := observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
+                    feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
         """Give agents that want retained messages those that were published while the group was forbidden."""
@@ -550,11 +600,14 @@ class PeerSubscription:
         received: Callable[[PeerSubscription, bytes], None],
         report_later: Callable[[TopicFeed], None],
         supports_conflation: bool,
+        supports_observers: bool,
     ) -> None:
         """``received`` gets each frame. Feeds call ``report_later`` when handlers are done with messages."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.supports_conflation = supports_conflation
+        self.supports_observers = supports_observers
+        self._observers_confirmed: asyncio.Event | None = None
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
@@ -596,7 +649,7 @@ class PeerSubscription:
         for topic in self.feeds:
             if topic != BROADCAST_TOPIC:
                 self._ask(topic)
-        self._ask_for_broadcasts()
+        self.ask_for_broadcasts()
 
     def go_away(self) -> None:
         """Stop waiting for the answers of a peer that is dead or has left."""
@@ -621,7 +674,7 @@ class PeerSubscription:
                 self.supports_conflation,
             )
             if topic == BROADCAST_TOPIC:
-                self._ask_for_broadcasts()
+                self.ask_for_broadcasts()
             else:
                 self._ask(topic)
         return feed
@@ -641,7 +694,7 @@ class PeerSubscription:
         feed.is_confirmed = True
         feed.answered.set()
         self._unanswered.pop(feed.topic, None)
-        self._ask_for_broadcasts()
+        self.ask_for_broadcasts()
 
     def tick(self, now: float) -> float:
         """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
@@ -652,7 +705,7 @@ class PeerSubscription:
         if self._subscription is None:
             due = self._links.find_address(self.node_id)
             return due if self.address is None else now
-        self._ask_for_broadcasts()
+        self.ask_for_broadcasts()
         due = self._groups_first_until if now < self._groups_first_until else inf
         for topic, unanswered in self._unanswered.items():
             if now >= unanswered.again_at:
@@ -674,11 +727,18 @@ class PeerSubscription:
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._runtime.timers.wake()
 
-    def _ask_for_broadcasts(self) -> None:
+    def expect_observers(self) -> asyncio.Event:
+        """Delay the subscription to broadcasts, as for a group, until the returned event is set."""
+        self._observers_confirmed = asyncio.Event()
+        return self._observers_confirmed
+
+    def ask_for_broadcasts(self) -> None:
         """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""
         if BROADCAST_TOPIC in self._asked or BROADCAST_TOPIC not in self.feeds:
             return
         waits = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
+        if self._observers_confirmed is not None and not self._observers_confirmed.is_set():
+            waits = True
         if not waits or self._runtime.clock() >= self._groups_first_until:
             self._ask(BROADCAST_TOPIC)
 

@@ -42,7 +42,9 @@ from zmesh.messaging.groups.local_members import (
     opened_records,
     retained_batch,
 )
+from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.topic_meter import TopicMeter
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.links.receipts import Receipt
@@ -168,6 +170,7 @@ class TopicParts(Struct, frozen=True):
     unicast: UnicastChannel
     large: LargeMessages
     conflating_publisher: ConflatingPublisher
+    observers: ObserverFeeds
     flusher: TopicFlusher
     behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to check
     away: Collection[str]  # the peers that are dead or have left
@@ -197,6 +200,7 @@ class PublishedTopic(SendQueue):
         "_trace",
         "_undelivered",
         "machine",
+        "meter",
         "origin",
         "receipt_prefix",
         "retained",
@@ -209,6 +213,7 @@ class PublishedTopic(SendQueue):
         super().__init__(runtime.window_bytes)
         self.topic = topic
         self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, parts.away)
+        self.meter = TopicMeter()
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         self.retained: RetainedStore | None = None  # for agents that join late
@@ -345,6 +350,7 @@ class PublishedTopic(SendQueue):
             *self.machine.subscribers,
             *parts.patterns.matching(group),
             *parts.conflating_publisher.nodes_of(group),
+            *parts.observers.nodes_of(group),
         ]
         return list(dict.fromkeys([self._runtime.node_id, *names]))
 
@@ -388,6 +394,9 @@ class PublishedTopic(SendQueue):
         runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
         machine.published(batch.now, self._next - first, data)
+        self.meter.add(batch.now, self._next - first, len(data), record_groups)
+        if parts.observers.feeds:
+            parts.observers.offer(group, first, self._next - first, data)
         batch.room_bytes -= len(data)
         for node_id in machine.subscribers:
             frames[node_id].append(data)
@@ -465,6 +474,10 @@ class PublishedTopic(SendQueue):
         self.frame_bytes = self._burst_bytes if self.budget <= 0 and count >= BURST_MESSAGES else FRAME_BYTES
         now = runtime.clock()
         direct = machine.published(now, count, data)
+        if group is not None:
+            self.meter.add(now, count, size, record_groups)
+            if parts.observers.feeds:
+                parts.observers.offer(group, first, count, data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.timers.wake()
         if isinstance(data, LargeFrame):

@@ -24,6 +24,7 @@ from zmesh.messaging.protocol.frames import (
     PolicyReport,
     ReplicaReport,
     RulingsReport,
+    TopicsReport,
 )
 from zmesh.registry.registry import Registry
 
@@ -40,6 +41,7 @@ REPLY_TYPES: Final = (
     PolicyReport,
     ReplicaReport,
     RulingsReport,
+    TopicsReport,
 )
 
 

@@ -888,6 +888,49 @@ class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     has_more: bool
 
 
+_TopicName = Annotated[str, Meta(min_length=1, max_length=255)]
+_Measurement = Annotated[float, Meta(ge=0, le=1e18)]
+
+
+class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
+    """Asks for a node's publishers and subscribers. Only for nodes whose record has ``supports_observers``."""
+
+    ticket: _Number
+    pattern: _TopicName
+
+
+class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
+    """A group to which the node has published."""
+
+    group: _TopicName
+    agents: list[_AgentId]
+    messages: _Number
+    messages_per_s: _Measurement
+    bytes_per_s: _Measurement
+    idle_s: _Measurement
+    slow_nodes: list[_NodeName]
+    has_clients: bool  # Attached clients have published. They share an agent, which is not in ``agents``.
+
+
+class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """A group or pattern that an agent of the node has joined."""
+
+    group: _TopicName
+    agent_id: _AgentId
+    mode: _ShortText
+    queue: Annotated[str, Meta(max_length=255)]
+    waiting: _Number
+    is_slow: bool
+
+
+class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
+    """One part of the answer to ``AskTopics``."""
+
+    ticket: _Number
+    entries: list[ReportedPublisher | ReportedSubscriber]
+    is_last: bool
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -922,6 +965,8 @@ ControlMessage = (
     | ReplicaReport
     | AskHistory
     | HistoryReport
+    | AskTopics
+    | TopicsReport
 )
 
 

@@ -15,13 +15,14 @@ from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
 from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import TraceHeaders
+from zmesh.messaging.protocol.frames import RetainedRecord, TraceHeaders
 
 # in the ``message_type`` of a UNICAST record group
 HEADER = 0
 BODY = 1
 MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
 MAX_IN_ROUND: Final = 1024  # messages
+MAX_OBSERVED: Final = 1000  # An observer has as many groups as a node can have patterns.
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
@@ -86,7 +87,39 @@ class RetainedRequest(Struct, array_like=True, frozen=True, gc=False, tag=3):
     last: _Number
 
 
-UnicastMessage = LargeRepair | ConflatedRound | RoundRequest | RetainedRequest
+class ObserveRequest(Struct, array_like=True, frozen=True, tag=4):
+    """Starts an observer, with the ``last`` retained messages of each group. Without ``groups``, it ends one."""
+
+    observer: _Key
+    groups: Annotated[list[_Group], Meta(max_length=MAX_OBSERVED)]
+    last: _Number = 0
+
+
+class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
+    """The ``count`` messages from number ``first`` on, for an observer. Without ``data``, they were skipped.
+
+    ``data`` is a published frame or a retained record. ``body`` is its payload, if that is not inside ``data``.
+    """
+
+    observer: _Key
+    group: _Group
+    incarnation: _Number
+    first: _Number
+    count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    data: bytes = b""
+    body: bytes = b""
+    is_retained: bool = False
+
+
+def decode_retained_record(data: bytes) -> RetainedRecord:
+    """Raises only ``ProtocolViolation``."""
+    try:
+        return msgspec.msgpack.decode(data, type=RetainedRecord)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_note", f"invalid retained record: {error}") from None
+
+
+UnicastMessage = LargeRepair | ConflatedRound | RoundRequest | RetainedRequest | ObserveRequest | ObservedFrame
 
 _decoder = LateDecoder(UnicastMessage)
 

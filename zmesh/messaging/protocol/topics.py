@@ -200,6 +200,16 @@ class TopicPublisher:
         """The active subscribers that have not reported all messages."""
         return [node_id for node_id in self.active() if self.subscribers[node_id].position < self.next_record]
 
+    def slow_subscribers(self) -> list[str]:
+        """The subscribers that are no longer waited for, or that hold more than half of the window."""
+        is_filling = 2 * self.held_bytes > self._window or 2 * len(self._held) > MAX_HELD_FRAMES
+        acked = self.acked
+        return [
+            node_id
+            for node_id, subscriber in self.subscribers.items()
+            if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
+        ]
+
     def large_at(self, position: int) -> LargeFrame | None:
         """The held frame with this number, if it is a large one."""
         for held in self._held:

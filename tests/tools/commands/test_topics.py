@@ -1,0 +1,174 @@
+"""Seeing messages in a shell: ``zmesh listen``, ``zmesh topics``, and what ``zmesh publish`` labels and replays."""
+
+import json
+import os
+import subprocess
+import time
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import zmesh
+from tests.tools.programs import PATIENCE_S, Program, command, environment, node_here, run_via_node
+from zmesh import Encoding, pack
+from zmesh.gateway.services.summaries import summarize
+from zmesh.tools.commands.recordings import read_recording
+from zmesh.tools.framework.output import value_fields
+
+
+@dataclass
+class Picture:
+    pixels: np.ndarray
+    position: np.ndarray
+
+
+@pytest.fixture
+def home(tmp_path):
+    with node_here(tmp_path, "--name", "desk") as node:
+        node.type("topics")
+        yield tmp_path
+
+
+def output_of(home, *words, stdin=b""):
+    done = run_via_node(*words, home=home, stdin=stdin)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.decode()
+
+
+@pytest.mark.parametrize(
+    ("payload", "encoding", "shown"),
+    [
+        (pack(50), Encoding.PACKED, "50"),
+        (pack(50), Encoding.BYTES, "2 (as packed: 50)"),
+        (b"hello", Encoding.BYTES, "hello"),
+        (b"x" * 401, Encoding.BYTES, "x" * 400 + "... (401 bytes)"),
+        (b'{"price": 1.10}\n', Encoding.JSON, '{"price": 1.10}'),
+        (b"[\n1]", Encoding.JSON, "[1]"),
+        (b"[1", Encoding.JSON, "[1 (labelled as json, but invalid or too large to show)"),
+        (pack({1: b"abc", 2: float("nan")}), Encoding.PACKED, '{"1":"<3 bytes>","2":"<nan>"}'),
+        (pack([0] * 17), Encoding.PACKED, "[" + "0," * 16 + '"... 17 items"]'),
+        (
+            pack(Picture(np.zeros((720, 1280, 3), "u1"), np.array([1.5, 2]))),
+            Encoding.PACKED,
+            '{"pixels":"<array 720x1280x3 uint8>","position":[1.5,2.0]}',
+        ),
+    ],
+    ids=lambda value: str(value)[:20] if isinstance(value, str) else "",
+)
+def test_a_payload_is_shown_by_its_label(payload, encoding, shown):
+    assert summarize(payload, encoding) == shown
+
+
+@pytest.mark.parametrize("payload", [b"[", b"9" * 30, b"[" * 9000 + b"]" * 9000, b"7" + b" " * 70_000], ids=len)
+def test_a_value_that_cannot_be_printed_keeps_its_payload(payload):
+    fields = value_fields(zmesh.AgentMessage(1, 2, payload, encoding=Encoding.JSON))
+    assert fields["payload"] == payload.decode()
+    assert fields["value_error"]
+    assert summarize(payload, Encoding.JSON)
+
+
+def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
+    packed = {"group": "lab.b", "payload": "y0A1gAAAAAAA", "encoding": "base64", "format": "packed"}
+    words = command("zmesh", "listen", "--group", "lab.*", "--group", "lab/#", "--json", "--count", "8")
+    with Program(words, home=home) as listener:
+        listener.event("listening")
+        output_of(home, "publish", "lab.a", "--key", "k", "7", "--priority", "low")
+        output_of(home, "publish", "lab.a", "7", "--format", "bytes")
+        output_of(home, "publish", "lab.a", "-", stdin=b"\xff")
+        output_of(home, "publish", "--replay", "-", stdin=json.dumps(packed).encode())
+        listener.event("message", value=21.5)
+        table = [line.split() for line in output_of(home, "topics", "lab.*").splitlines()]
+        assert [[row[0], *row[3:]] for row in table[1:]] == [[name, "desk", "desk", "-"] for name in ("lab.a", "lab.b")]
+        assert "lab.* (observer), 0 waiting" in output_of(home, "topics", "lab.a")
+        assert json.loads(output_of(home, "topics", "lab.a", "--json"))["publishers"][0]["messages"] == 3
+        (home / "lab.jsonl").write_text("\n".join(map(json.dumps, listener.events)))
+        assert "4 messages" in output_of(home, "publish", "--replay", "lab.jsonl", "--speed", "max")
+        code, errors = listener.wait()
+    assert code == 0
+    assert "subscribe to 'lab.>'" in errors
+    heard = [each | {"time_ms": 0, "message_id": ""} for each in listener.events[1:]]
+    assert heard[:4] == heard[4:]
+    assert [(each["format"], each.get("value")) for each in heard[:3]] == [("json", 7), *[("bytes", None)] * 2]
+    assert (heard[0]["payload"], heard[0]["key"], heard[0]["priority"]) == ("7", "k", "low")
+
+
+def test_a_lossless_listener_is_an_ordinary_subscriber_and_a_replay_keeps_its_pace(home):
+    recording = json.dumps([{"group": "paced", "payload": "", "time_ms": at} for at in (0, 30_000)])
+    with Program(command("zmesh", "listen", "--group", "paced", "--lossless", "--json"), home=home) as listener:
+        listener.event("listening")
+        assert "paced (all)" in output_of(home, "topics", "paced")
+        began = time.monotonic()
+        output_of(home, "publish", "--replay", "-", "--speed", "100", stdin=recording.encode())
+        assert 0.29 < time.monotonic() - began < 30
+        listener.event("message", group="paced")
+
+
+def test_attached_clients_are_listed_and_get_typed_values_from_the_shell(home):
+    config = zmesh.NetworkConfig(home=home, mdns=False, listen="tcp://127.0.0.1:0")
+    with zmesh.connect(config) as mesh, mesh.topic("numbers", int).subscribe() as events:
+        output_of(home, "publish", "numbers", "7")
+        mesh.topic("numbers", int).publish(8)
+        assert [next(events).value, next(events).value] == [7, 8]
+        topic = json.loads(output_of(home, "topics", "--json"))
+    assert "attached clients" in topic["publishers"][0]["agents"]
+    assert topic["subscribers"][0]["name"].endswith(f"[{os.getpid()}]")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--no-mdns"]], ids=["in the node", "as a client"])
+def test_a_listener_with_a_blocked_pipe_skips_and_says_how_many(home, flags):
+    words = command("zmesh", "listen", "--group", "flood", "--json", *flags)
+    with subprocess.Popen(words, env=environment(home), stdout=subprocess.PIPE) as listener:
+        try:
+            listener.stdout.readline()
+            recording = json.dumps({"group": "flood", "payload": "x" * 500_000}) * 50
+            output_of(home, "publish", "--replay", "-", stdin=recording.encode())
+            assert "(observer)" in output_of(home, "topics", "flood", "--timeout", str(PATIENCE_S))
+            counts = []
+            while sum(counts) < 50:
+                counts.append(json.loads(listener.stdout.readline()).get("count", 1))
+            assert len(counts) < sum(counts) == 50
+            listener.terminate()
+            assert listener.wait(PATIENCE_S) == 0
+        finally:
+            listener.kill()
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("lab", "required: GROUP and TEXT"),
+        ("lab {a} --format json", "--format json: "),
+        ("lab hi --speed 2", "only works with --replay"),
+        ("lab --replay -", "omit GROUP"),
+        ("--replay -", "standard input contains no published messages"),
+    ],
+)
+def test_publish_explains_wrong_arguments(home, words, error):
+    done = run_via_node("publish", *words.split(), home=home)
+    assert error in done.stderr.decode()
+    assert done.returncode == 2
+
+
+EVENTS = [{"event": "missed", "count": 3}, {"group": "a", "payload": "é\u2028"}, {"event": "message", "group": None}]
+LINES = "\r\n\r\n".join(json.dumps(each, ensure_ascii=False) for each in EVENTS)
+
+
+@pytest.mark.parametrize(
+    "data", [LINES.encode("utf-8-sig"), LINES.encode("utf-16"), json.dumps(EVENTS, indent=2).encode()], ids=len
+)
+def test_a_recording_may_come_from_windows_or_jq(data):
+    messages, warnings = read_recording(data, "f")
+    assert [each.payload_bytes() for each in messages] == ["é\u2028".encode()]
+    assert "lacks 3 skipped" in warnings[0]
+    assert "ignoring 1 broadcasts" in warnings[1]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ['{"group": "a", "pay', "7", '{"group": "a.*", "payload": ""}', '{"group":"a","payload":"?","encoding":"base64"}'],
+)
+def test_a_damaged_recording_is_refused_with_its_line(line):
+    with pytest.raises(zmesh.UsageError, match="line 6 of 'f'"):
+        read_recording(f"{LINES}\n{line}".encode(), "f")

@@ -1,0 +1,80 @@
+"""Payloads as one line for people, in a terminal or in the dashboard."""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.base.model import Encoding
+from zmesh.functions.values import arrays, wire
+from zmesh.functions.values.mismatch import Mismatch
+
+SHOWN_ITEMS: Final = 16
+SHOWN_FIELDS: Final = 50
+SHOWN_CHARACTERS: Final = 400
+# Decoding a larger list or JSON text would block the event loop. Arrays and bytes are decoded in constant time.
+MAX_DECODED_BYTES: Final = 1024 * 1024
+MAX_DECODED_ITEMS: Final = 2000
+MAX_SUMMARY_CHARACTERS: Final = 4000
+
+
+def summarize(payload: bytes, encoding: Encoding) -> str:
+    """A payload in one line, for people. A value is JSON, in which long arrays, lists and strings are abbreviated.
+
+    Unlabelled bytes are shown as text. They may be a packed value, which is only offered as a hint beside them.
+    """
+    value = _value_summary(payload, is_json=encoding == Encoding.JSON)
+    if encoding and value is not None:
+        return value
+    text = payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
+    shown = SHOWN_CHARACTERS if value is None else 4 * SHOWN_ITEMS
+    if len(text) > shown or len(payload) > 4 * SHOWN_CHARACTERS:
+        text = f"{text[:shown]}... ({len(payload):,} bytes)"
+    if encoding:
+        return f"{text} (labelled as {encoding.name.lower()}, but invalid or too large to show)"
+    return text if value is None else f"{text} (as packed: {value})"
+
+
+def _value_summary(payload: bytes, *, is_json: bool) -> str | None:
+    if len(payload) > MAX_DECODED_BYTES and (is_json or not wire.has_few_items(payload, MAX_DECODED_ITEMS)):
+        return None
+    try:
+        decoded = wire.Decoded(wire.as_utf_8(payload) if is_json else payload, is_json=is_json)
+        text = wire.write(_abbreviated(decoded.value), as_json=True).decode()
+    except (msgspec.DecodeError, Mismatch, *wire.UNWRITABLE):
+        return None
+    if is_json and len(payload) <= SHOWN_CHARACTERS and payload.isascii() and b"\n" not in payload.strip():
+        return payload.decode().strip()
+    return text if len(text) <= MAX_SUMMARY_CHARACTERS else f"{text[:MAX_SUMMARY_CHARACTERS]}..."
+
+
+def _abbreviated(value: Any) -> Any:
+    value = wire.untagged(value)
+    if arrays.is_packed_array(value):
+        return _array_summary(value)
+    if isinstance(value, dict):
+        fields = islice(((key, part) for key, part in value.items() if key != wire.CLASS_KEY), SHOWN_FIELDS)
+        more = {"...": f"{len(value):,} keys"} if len(value) > SHOWN_FIELDS else {}
+        return {str(key): _abbreviated(part) for key, part in fields} | more
+    if isinstance(value, list):
+        rest = [f"... {len(value):,} items"] if len(value) > SHOWN_ITEMS else []
+        return [*map(_abbreviated, value[:SHOWN_ITEMS]), *rest]
+    if isinstance(value, str) and len(value) > SHOWN_CHARACTERS:
+        return f"{value[:SHOWN_CHARACTERS]}... {len(value):,} characters"
+    if isinstance(value, float) and not math.isfinite(value):
+        return f"<{value}>"
+    return f"<{len(value):,} bytes>" if isinstance(value, bytes) else value
+
+
+def _array_summary(value: dict[str, Any]) -> Any:
+    """The items of a small array; the type and shape of any other. This needs no numpy."""
+    dtype, shape = arrays.layout_of(value)
+    items = arrays.as_lists(dtype, shape, value["data"].view) if 0 < math.prod(shape) <= SHOWN_ITEMS else None
+    if items is not None:
+        return _abbreviated(items)
+    kind = {"f": "float", "i": "int", "u": "uint", "c": "complex"}.get(dtype[1])
+    name = f"{kind}{8 * int(dtype[2:])}" if kind else dtype
+    return f"<array {'x'.join(map(str, shape))} {name}>"

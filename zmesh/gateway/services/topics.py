@@ -1,0 +1,146 @@
+"""Listing and watching topics, for the dashboard and for ``zmesh topics`` and ``zmesh listen``."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+
+import msgspec
+from msgspec import Struct
+
+from zmesh import Agent, AgentMessage, AgentNetwork, MissedMessages
+from zmesh.base.wildcards import WildcardIndex, is_pattern
+from zmesh.gateway.services.authorization import SUBSCRIBE, ClientRights
+from zmesh.messaging.protocol.frames import ReportedPublisher
+from zmesh.messaging.validation import checked_last
+from zmesh.node.network import node_of
+from zmesh.security import Unreached
+
+
+class TopicSource(Struct, frozen=True):
+    """A node that publishes to a topic. ``agents`` has the names of its latest publishers that still exist."""
+
+    node_id: str
+    agents: list[str]
+    messages: int
+    messages_per_s: float
+    bytes_per_s: float
+    idle_s: float
+
+
+class TopicConsumer(Struct, frozen=True):
+    """An agent that subscribes to a topic. ``mode`` is "all", "newest", "queue" or "observer"."""
+
+    node_id: str
+    agent_id: int
+    name: str
+    pattern: str
+    mode: str
+    queue: str
+    waiting: int
+    is_slow: bool
+
+
+class TopicSummary(Struct):
+    """A topic, or a subscription that matches no published topic."""
+
+    topic: str
+    messages_per_s: float = 0.0
+    bytes_per_s: float = 0.0
+    publishers: list[TopicSource] = []
+    subscribers: list[TopicConsumer] = []
+
+
+class TopicListing(Struct, frozen=True):
+    """The topics, and the nodes whose publishers and subscribers may be missing."""
+
+    topics: list[TopicSummary]
+    unreached: list[Unreached]
+
+
+async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> TopicListing:
+    """The topics that match a pattern, and to which the client may subscribe. Raises ``UsageError``."""
+    entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
+    topics: dict[str, TopicSummary] = {}
+    consumers: list[TopicConsumer] = []
+    slow_links: set[tuple[str, str]] = set()
+    for node_id, reported in entries.items():
+        for each in reported:
+            if not rights.may(SUBSCRIBE, each.group):
+                continue
+            if isinstance(each, ReportedPublisher):
+                names = [_agent_name(rights.network, agent_id) for agent_id in each.agents]
+                if each.has_clients:
+                    names.append("attached clients")
+                numbers = each.messages, each.messages_per_s, each.bytes_per_s, each.idle_s
+                topic = topics.setdefault(each.group, TopicSummary(each.group))
+                topic.publishers.append(TopicSource(node_id, names, *numbers))
+                topic.messages_per_s += each.messages_per_s
+                topic.bytes_per_s += each.bytes_per_s
+                slow_links.update((each.group, slow) for slow in each.slow_nodes)
+            else:
+                agent = node_id, each.agent_id, _agent_name(rights.network, each.agent_id)
+                consumers.append(TopicConsumer(*agent, each.group, each.mode, each.queue, each.waiting, each.is_slow))
+    _add_subscribers(topics, consumers, pattern)
+    for name, node_id in slow_links:
+        _mark_slow_node(topics[name], node_id)
+    return TopicListing([topics[name] for name in sorted(topics)], unreached)
+
+
+def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicConsumer], pattern: str) -> None:
+    """List each subscriber under all topics that it receives. A wildcard that matches none gets its own entry."""
+    index: WildcardIndex[TopicConsumer] = WildcardIndex()
+    for each in consumers:
+        index.add(each.pattern, each)
+        name = pattern if is_pattern(each.pattern) else each.pattern
+        if not is_pattern(name):
+            topics.setdefault(name, TopicSummary(name))
+    for topic in topics.values():
+        topic.subscribers = index.match(topic.topic)
+    listed = {each for topic in topics.values() for each in topic.subscribers}
+    for each in consumers:
+        if each not in listed:
+            topics.setdefault(each.pattern, TopicSummary(each.pattern)).subscribers.append(each)
+
+
+def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
+    """Mark the subscribers of a node that a publisher finds slow, unless one of its agents is the known cause."""
+    affected = [each for each in topic.subscribers if each.node_id == node_id and each.mode == "all"]
+    if not any(each.is_slow for each in affected):
+        topic.subscribers = [
+            msgspec.structs.replace(each, is_slow=True) if each in affected else each for each in topic.subscribers
+        ]
+
+
+def _agent_name(network: AgentNetwork, agent_id: int) -> str:
+    agent = network.registry.agent(agent_id)
+    names = (agent.metadata.get("name"), agent.metadata.get("token"), *agent.capabilities) if agent else ()
+    return next(filter(None, names), f"agent {agent_id}")
+
+
+@contextlib.asynccontextmanager
+async def observing(
+    network: AgentNetwork,
+    agent: Agent,
+    groups: Sequence[str],
+    *,
+    last: int = 0,
+    last_values: bool = False,
+    keeps_durable: bool = False,
+) -> AsyncIterator[AsyncIterator[AgentMessage | MissedMessages]]:
+    """Make an agent without a handler an observer of groups, until the caller closes the agent.
+
+    Yields an iterator of all messages for the agent, and of the counts of skipped messages. With ``keeps_durable``,
+    durable messages wait instead of being skipped. Raises ``Refused``, ``UsageError``.
+    """
+    node = node_of(network)
+    manager = node.agent_manager
+    observer = await manager.groups.observe(agent.agent_id, groups, checked_last(last, last_values))
+    agent.on_missed(observer.add_missed)
+    reading = node.plane.runtime.tasks.spawn(observer.read_mailbox(agent, keeps_durable=keeps_durable))
+    try:
+        for group in groups:
+            await manager.recipients.announce_membership(agent, group, None, is_present=True)
+        yield observer.read()
+    finally:
+        reading.cancel()

@@ -1,0 +1,262 @@
+"""The publisher's side of observers, which watch groups without slowing them (docs/spec/05-broadcast.md).
+
+``observers.py`` is the other side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterable
+from itertools import count
+from typing import Final, Generic, TypeVar
+
+from msgspec.structs import astuple, replace
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.model import MessagePriority
+from zmesh.base.wildcards import matches
+from zmesh.errors import PeerLost
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.protocol.frames import RetainedRecord, encode
+from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
+from zmesh.messaging.protocol.topics import LargeFrame, RetainedMessage
+from zmesh.security.policy.rules import Act
+
+T = TypeVar("T")
+
+# A burst of this size is shown completely. A larger queue would show older messages on a slow link.
+QUEUE_BYTES: Final = 8 * 1024 * 1024
+# Each message counts this much more than its size, which limits a queue to about 30,000 messages.
+MESSAGE_BYTES: Final = 256
+# A feed sends this much before it waits for an acknowledgement.
+WINDOW_BYTES: Final = 128 * 1024
+# These rates limit the CPU time that an observer costs a publisher, which may also be the node that prints.
+MAX_MESSAGES_PER_S: Final = 5000
+MAX_BYTES_PER_S: Final = 20_000_000
+# Peers choose how many observers they have, and programs how many groups.
+MAX_OBSERVERS_PER_NODE: Final = 100
+MAX_GROUPS: Final = 10_000
+RETRY_S: Final = 1.0
+
+
+class SkippingQueue(Generic[T]):
+    """A FIFO queue that drops old items when it is full, preferably of the group that has made it overflow.
+
+    A camera therefore displaces its own pictures, and not the rare alarm beside them. The newest item is always kept.
+    """
+
+    def __init__(self) -> None:
+        self._order: OrderedDict[int, str] = OrderedDict()
+        self._by_group: dict[str, deque[tuple[int, int, T]]] = {}
+        self._numbers = count()
+        self._size = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._order)
+
+    def put(self, group: str, size: int, item: T) -> list[T]:
+        """Add an item, and return the items that were dropped to make room."""
+        number = next(self._numbers)
+        self._order[number] = group
+        items = self._by_group.setdefault(group, deque())
+        items.append((number, size, item))
+        self._size += size
+        dropped = []
+        while self._size > QUEUE_BYTES and len(self._order) > 1:
+            dropped.append(self._pop_from(group) if len(items) > 1 else self.pop())
+        return dropped
+
+    def pop(self) -> T:
+        return self._pop_from(next(iter(self._order.values())))
+
+    def _pop_from(self, group: str) -> T:
+        number, size, item = self._by_group[group].popleft()
+        if not self._by_group[group]:
+            del self._by_group[group]
+        del self._order[number]
+        self._size -= size
+        return item
+
+
+def queued_size(frame: ObservedFrame) -> int:
+    return len(frame.data) + len(frame.body) + MESSAGE_BYTES * frame.count
+
+
+def may_observe(runtime: NodeContext, node_id: str, group: str) -> bool:
+    """Whether a node may subscribe to a group. This is asked for each frame, so refusals are not counted."""
+    access = runtime.access
+    if access.is_suspended or access.must_wait(node_id):
+        return False
+    return access.enforced is None or access.enforced.find(access.actor_of(node_id), Act.SUBSCRIBE, group) is not None
+
+
+class ObserverFeed:
+    """Sends published frames to one observer, as fast as its link and the rate limits allow, and skips the rest."""
+
+    def __init__(
+        self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, node_id: str, request: ObserveRequest
+    ) -> None:
+        self.node_id = node_id
+        self.request = request
+        # This task runs while frames are waiting.
+        self.sending: asyncio.Task[None] | None = None
+        self._runtime = runtime
+        self._links = links
+        self._unicast = unicast
+        self._retained: deque[ObservedFrame] = deque()
+        self._queue: SkippingQueue[ObservedFrame] = SkippingQueue()
+        self._gaps: dict[str, ObservedFrame] = {}
+        self._unconfirmed_bytes = 0
+        self._next_window_at = 0.0
+
+    def matches(self, group: str) -> bool:
+        return any(matches(pattern, group) for pattern in self.request.groups)
+
+    def offer_retained(self, group: str, records: Iterable[RetainedMessage]) -> None:
+        for record in records:
+            data = encode(RetainedRecord(*astuple(replace(record, payload=b""))))
+            position = self.request.observer, group, self._runtime.incarnation, record.number
+            self._retained.append(ObservedFrame(*position, 1, data, record.payload, is_retained=True))
+            self._start_sending()
+
+    def offer(self, frame: ObservedFrame) -> None:
+        """Send a frame now, or queue it. This never waits."""
+        if self.sending is None and self._unconfirmed_bytes < WINDOW_BYTES and self._is_inline(frame):
+            if self._admit(frame):
+                self._unicast.send_control(self.node_id, frame)
+            return
+        for dropped in self._queue.put(frame.group, queued_size(frame), frame):
+            self._skip(dropped)
+        self._start_sending()
+
+    def close(self, *, reports_gaps: bool = False) -> None:
+        if self.sending is not None:
+            self.sending.cancel()
+        if reports_gaps:
+            while self._queue:
+                self._skip(self._queue.pop())
+            self._send_gaps(list(self._gaps))
+
+    def _skip(self, frame: ObservedFrame) -> None:
+        if frame.group in self._gaps or len(self._gaps) < MAX_GROUPS:
+            first = self._gaps.get(frame.group, frame).first
+            skipped = frame.first + frame.count - first
+            self._gaps[frame.group] = ObservedFrame(frame.observer, frame.group, frame.incarnation, first, skipped)
+
+    def _send_gaps(self, groups: Iterable[str]) -> None:
+        for group in groups:
+            gap = self._gaps.pop(group, None)
+            if gap is not None and may_observe(self._runtime, self.node_id, group):
+                self._unicast.send_control(self.node_id, gap)
+
+    def _is_inline(self, frame: ObservedFrame) -> bool:
+        return len(frame.data) + len(frame.body) <= INLINE_BYTES or self.node_id == self._runtime.node_id
+
+    def _admit(self, frame: ObservedFrame) -> bool:
+        """Check the policy for a frame, and charge the frame to the window and the rate limits."""
+        size = queued_size(frame)
+        cost_s = max(frame.count / MAX_MESSAGES_PER_S, size / MAX_BYTES_PER_S)
+        self._unconfirmed_bytes += size
+        self._next_window_at = max(self._next_window_at, self._runtime.clock()) + cost_s
+        return may_observe(self._runtime, self.node_id, frame.group)
+
+    def _start_sending(self) -> None:
+        if self.sending is None:
+            self.sending = self._runtime.tasks.spawn(self._send_waiting(), "sending to an observer")
+
+    async def _send_waiting(self) -> None:
+        while self._retained or self._queue or self._unconfirmed_bytes >= WINDOW_BYTES:
+            try:
+                if self._unconfirmed_bytes >= WINDOW_BYTES:
+                    await self._wait_for_window()
+                else:
+                    await self._send(self._retained.popleft() if self._retained else self._queue.pop())
+            except PeerLost:
+                # The observer learns from the numbers of later frames what was lost with the session.
+                await asyncio.sleep(RETRY_S)
+                self._unconfirmed_bytes = 0
+        self._send_gaps(list(self._gaps))
+        self.sending = None
+
+    async def _wait_for_window(self) -> None:
+        if self.node_id != self._runtime.node_id:
+            await self._links.link_to_node(self.node_id).flush_control_messages()
+        await asyncio.sleep(self._next_window_at - self._runtime.clock())
+        self._unconfirmed_bytes = 0
+
+    async def _send(self, frame: ObservedFrame) -> None:
+        if not frame.is_retained:
+            self._send_gaps([frame.group])
+        if not self._admit(frame):
+            return
+        body = frame.body or frame.data
+        if self._is_inline(frame):
+            self._unicast.send_control(self.node_id, frame)
+        elif self._unicast.is_too_large(self.node_id, len(body)):
+            self._unicast.send_control(self.node_id, replace(frame, data=b"", body=b""))
+        else:
+            header = replace(frame, body=b"") if frame.body else replace(frame, data=b"")
+            await self._unicast.send(self._links.link_to_node(self.node_id), header, body, MessagePriority.LOW)
+
+
+class ObserverFeeds:
+    """The observers of what this node publishes.
+
+    An observer is not a subscriber of a topic, so it takes no part in flow control or receipts. Its feed only keeps
+    references to frames that were encoded anyway, so a skipped message costs no CPU time and no bandwidth.
+    """
+
+    def __init__(self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
+        self.feeds: dict[tuple[str, str], ObserverFeed] = {}
+        self._runtime = runtime
+        self._links = links
+        self._unicast = unicast
+        self._away = away
+        self._matching: dict[str, list[ObserverFeed]] = {}
+
+    def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
+        """Add or remove an observer. Returns its feed if the observer is new."""
+        key = node_id, request.observer
+        if not request.groups:
+            self._remove([key])
+        elif key not in self.feeds:
+            self.feeds[key] = ObserverFeed(self._runtime, self._links, self._unicast, node_id, request)
+            self._remove([each for each in self.feeds if each[0] == node_id][:-MAX_OBSERVERS_PER_NODE])
+            return self.feeds[key]
+        return None
+
+    def forget_peer(self, node_id: str) -> None:
+        self._remove([key for key in self.feeds if key[0] == node_id])
+
+    def _remove(self, keys: Iterable[tuple[str, str]], *, reports_gaps: bool = False) -> None:
+        for key in keys:
+            if key in self.feeds:
+                self.feeds.pop(key).close(reports_gaps=reports_gaps and key[0] not in self._away)
+        self._matching.clear()
+
+    async def finish(self, timeout_s: float) -> None:
+        """Send for a little longer because this node is leaving, and then report the remaining messages as skipped."""
+        if tasks := [feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._away]:
+            await asyncio.wait(tasks, timeout=timeout_s)
+        self._remove(list(self.feeds), reports_gaps=True)
+
+    def nodes_of(self, group: str) -> list[str]:
+        return [feed.node_id for feed in self._feeds_of(group) if may_observe(self._runtime, feed.node_id, group)]
+
+    def offer(self, group: str, first: int, messages: int, data: bytes | LargeFrame) -> None:
+        """Pass an encoded frame to the observers of its group."""
+        for feed in self._feeds_of(group):
+            if feed.node_id not in self._away:
+                content = (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
+                position = feed.request.observer, group, self._runtime.incarnation, first
+                feed.offer(ObservedFrame(*position, messages, *content))
+
+    def _feeds_of(self, group: str) -> list[ObserverFeed]:
+        if group not in self._matching:
+            if len(self._matching) >= MAX_GROUPS:
+                self._matching.clear()
+            self._matching[group] = [feed for feed in self.feeds.values() if feed.matches(group)]
+        return self._matching[group]

@@ -1,0 +1,242 @@
+"""Observers: agents that watch groups, and skip messages rather than slow a publisher.
+
+``zmesh listen`` and the dashboard are observers. ``observer_feeds.py`` is the publisher's side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Final
+
+from msgspec.structs import astuple, replace
+
+from zmesh.base.model import AgentMessage, MissedMessages
+from zmesh.errors import PeerLost, ProtocolViolation, UsageError
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.groups.local_members import (
+    LocalMembers,
+    Newcomers,
+    PublishedMessages,
+    id_prefix_of,
+    opened_records,
+    topic_of,
+)
+from zmesh.messaging.groups.observer_feeds import (
+    MAX_GROUPS,
+    MAX_OBSERVERS_PER_NODE,
+    MESSAGE_BYTES,
+    SkippingQueue,
+    queued_size,
+)
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.outbox import Origin, retained_messages
+from zmesh.messaging.protocol.frames import TopicRecordGroup, decode_topic_frame
+from zmesh.messaging.protocol.topic_codec import MAX_OBSERVED, ObservedFrame, ObserveRequest, decode_retained_record
+from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.security.policy.rules import Act
+
+# The reader formats each message on the node's event loop, so it yields to the loop after this many.
+MESSAGES_PER_TICK: Final = 32
+NEWCOMER_POLL_S: Final = 0.05
+
+
+class Observer:
+    """The messages that wait for one observer, and the counts of those that it has skipped.
+
+    Messages are skipped in two places: at the publisher if the link is too slow, and here if the reader is. Frames are
+    decoded only when the reader gets to them.
+    """
+
+    def __init__(self, runtime: NodeContext, members: LocalMembers, agent_id: int, request: ObserveRequest) -> None:
+        self.agent_id = agent_id
+        self.request = request
+        self._runtime = runtime
+        self._members = members
+        self._newcomers = Newcomers(runtime)
+        self._queue: SkippingQueue[tuple[Origin, ObservedFrame] | AgentMessage] = SkippingQueue()
+        self._addressed: asyncio.Queue[AgentMessage] = asyncio.Queue()
+        self._missed: dict[tuple[str, str | None], MissedMessages] = {}
+        # The number of the next message, by publishing node, its incarnation, and group.
+        self._expected: dict[tuple[str, int, str], int] = {}
+        self._forbidden: set[tuple[str, int, str]] = set()
+        self._wakeup = asyncio.Event()
+        self._is_closed = False
+
+    def receive(self, node_id: str, frame: ObservedFrame) -> None:
+        prefix = id_prefix_of(node_id, frame.incarnation, topic_of(frame.group))
+        origin = Origin(node_id, prefix, frame.group, is_retained=frame.is_retained)
+        if not frame.is_retained:
+            key = node_id, frame.incarnation, frame.group
+            expected = self._expected.pop(key, frame.first)
+            if len(self._expected) >= MAX_GROUPS:
+                self._expected.clear()
+            self._expected[key] = frame.first + frame.count
+            if expected < frame.first:
+                self._skip(origin, expected, frame.first - expected, was_forbidden=key in self._forbidden)
+            self._forbidden.discard(key)
+        if frame.data:
+            self._put(frame.group, queued_size(frame), (origin, frame))
+        else:
+            self._skip(origin, frame.first, frame.count)
+
+    def policy_changed(self) -> None:
+        self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.SUBSCRIBE, key[2]))
+
+    async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
+        """Keep the agent's mailbox empty: it gets broadcasts, durable messages, and what earlier versions publish.
+
+        A message that was sent to the agent itself is never skipped. With ``keeps_durable``, no durable message is.
+        """
+        async for message in mailbox:
+            is_direct = message.group is None and message.to_agent is not None
+            if is_direct or (keeps_durable and message.is_durable):
+                self._addressed.put_nowait(message)
+                self._wakeup.set()
+                await self._addressed.join()
+            else:
+                self._put(message.group or "", len(message.payload) + MESSAGE_BYTES, message)
+        self._is_closed = True
+        self._wakeup.set()
+
+    def _put(self, group: str, size: int, item: tuple[Origin, ObservedFrame] | AgentMessage) -> None:
+        for dropped in self._queue.put(group, size, item):
+            if isinstance(dropped, AgentMessage):
+                node_id = dropped.sender_node or self._runtime.node_id
+                self.add_missed(MissedMessages(node_id, dropped.group, 1, dropped.message_id))
+            else:
+                origin, frame = dropped
+                self._skip(origin, frame.first, frame.count)
+        self._wakeup.set()
+
+    def _skip(self, origin: Origin, first: int, messages: int, *, was_forbidden: bool = False) -> None:
+        first_id = f"{origin.id_prefix}{first:x}"
+        self.add_missed(MissedMessages(origin.node_id, origin.group, messages, first_id, was_forbidden))
+
+    def add_missed(self, missed: MissedMessages) -> None:
+        """Count skipped messages. Beyond ``MAX_GROUPS`` unread counts, they are added up under the group ``>``."""
+        if len(self._missed) >= MAX_GROUPS:
+            missed = replace(missed, group=">")
+        key = missed.node_id, missed.group
+        before = self._missed.get(key)
+        self._missed[key] = missed if before is None else replace(before, count=before.count + missed.count)
+        self._wakeup.set()
+
+    async def read(self) -> AsyncGenerator[AgentMessage | MissedMessages, None]:
+        """Yield the messages. A count of skipped messages comes before the next message of its publisher and group."""
+        numbers = count(1)
+        while not self._is_closed:
+            if not self._addressed.empty():
+                yield self._addressed.get_nowait()
+                self._addressed.task_done()
+            elif self._queue:
+                for item in await self._unpack(self._queue.pop()):
+                    yield item
+                    if not next(numbers) % MESSAGES_PER_TICK:
+                        await asyncio.sleep(0)
+            elif self._missed:
+                yield self._missed.pop(next(iter(self._missed)))
+            else:
+                self._wakeup.clear()
+                await self._wakeup.wait()
+
+    async def _unpack(self, item: tuple[Origin, ObservedFrame] | AgentMessage) -> list[AgentMessage | MissedMessages]:
+        if isinstance(item, AgentMessage):
+            return [*self._take_missed(item.sender_node or self._runtime.node_id, item.group), item]
+        origin, frame = item
+        try:
+            return [*self._take_missed(origin.node_id, origin.group), *await self._decode(origin, frame)]
+        except ProtocolViolation as violation:
+            self._runtime.refuse(origin.node_id, violation)
+            return []
+
+    def _take_missed(self, node_id: str, group: str | None) -> list[MissedMessages]:
+        return [self._missed.pop((node_id, group))] if (node_id, group) in self._missed else []
+
+    async def _decode(self, origin: Origin, frame: ObservedFrame) -> Iterable[AgentMessage]:
+        if frame.is_retained:
+            record = RetainedMessage(*astuple(replace(decode_retained_record(frame.data), payload=frame.body)))
+            await self._wait_until_known(origin, [TopicRecordGroup(record.from_agent, [])])
+            if not self._runtime.access.may_publish(origin.node_id, origin.group, record.from_agent):
+                return ()
+            return retained_messages(opened_records(self._runtime, origin, [record]), origin)
+        decoded = decode_topic_frame(frame.data.partition(b"\0")[2])
+        record_groups = decoded.record_groups
+        if frame.body:
+            record_groups[0].payloads[0] = frame.body
+        await self._wait_until_known(origin, record_groups)
+        published = PublishedMessages(
+            record_groups, decoded.first, decoded.timestamp, 0, decoded.options, record_groups[0].priority
+        )
+        return self._members.messages_of(origin, published)
+
+    async def _wait_until_known(self, origin: Origin, record_groups: Sequence[TopicRecordGroup]) -> None:
+        """Wait for the records of new agents, without which the policy cannot decide about their messages."""
+        while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110 -- no event
+            await asyncio.sleep(NEWCOMER_POLL_S)
+
+
+class Observers:
+    """The observers of this node, and their requests to publishers.
+
+    A publisher of an earlier version knows no observers. At such a publisher, this node subscribes in the ordinary way
+    to the groups in ``members``.
+    """
+
+    def __init__(self, plane: DataPlane, unicast: UnicastChannel) -> None:
+        self.members = LocalMembers(plane.runtime, plane.mailboxes)
+        self.by_id: dict[str, Observer] = {}
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._unicast = unicast
+        self._numbers = count()
+        unicast.register(ObservedFrame, self._receive)
+
+    def add(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
+        """Raises ``UsageError``."""
+        if len(groups) > MAX_OBSERVED:
+            raise UsageError(f"cannot watch more than {MAX_OBSERVED} topics at once: use a wildcard")
+        if len(self.by_id) >= MAX_OBSERVERS_PER_NODE:
+            raise UsageError(
+                f"this node already has {MAX_OBSERVERS_PER_NODE} observers: end a 'zmesh listen', or close a topic's "
+                "page in the dashboard"
+            )
+        request = ObserveRequest(f"{self._runtime.incarnation:x}.{next(self._numbers)}", list(groups), last)
+        observer = self.by_id[request.observer] = Observer(self._runtime, self.members, agent_id, request)
+        for group in groups:
+            self.members.join(agent_id, group, last)
+        self.members.on_missed(agent_id, observer.add_missed)
+        self._unicast.send_control(self._runtime.node_id, request)
+        return observer
+
+    def remove(self, agent_id: int, publishers: Iterable[str]) -> list[bytes]:
+        """End an agent's observer, if it has one. Returns the topics that no observer watches any more."""
+        observer_id = next((key for key, each in self.by_id.items() if each.agent_id == agent_id), None)
+        if observer_id is None:
+            return []
+        if self.by_id.pop(observer_id).request.groups:
+            for node_id in (self._runtime.node_id, *publishers):
+                self._unicast.send_control(node_id, ObserveRequest(observer_id, []))
+        self.members.on_missed(agent_id, None)
+        self.members.slow_consumers.forget(agent_id)
+        return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
+
+    async def announce(self, node_id: str) -> None:
+        """Send the requests of all observers to a publisher, and wait until it has them or the session ends."""
+        with suppress(PeerLost):
+            for observer in self.by_id.values():
+                self._unicast.send_control(node_id, observer.request)
+            await self._links.link_to_node(node_id).flush_control_messages()
+
+    def _receive(self, node_id: str, frame: ObservedFrame, body: bytes | None) -> None:
+        observer = self.by_id.get(frame.observer)
+        if observer is None:
+            # The observer has ended, perhaps with an earlier process of this node.
+            self._unicast.send_control(node_id, ObserveRequest(frame.observer, []))
+        elif self.members.is_received_by(observer.agent_id, topic_of(frame.group)):
+            if body is not None:
+                frame = replace(frame, body=body) if frame.data else replace(frame, data=body)
+            observer.receive(node_id, frame)

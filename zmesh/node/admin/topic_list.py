@@ -1,0 +1,113 @@
+"""The topics of the mesh, for ``zmesh topics``: each node reports its publishers and subscribers on request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from zmesh.base.records import NodeRecord
+from zmesh.base.wildcards import matches
+from zmesh.errors import NetworkError
+from zmesh.messaging.groups.observer_feeds import may_observe
+from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import AskTopics, ReportedPublisher, ReportedSubscriber, TopicsReport
+from zmesh.messaging.validation import checked_group
+from zmesh.registry.registry import Registry
+from zmesh.security.propagation import Unreached
+
+# A node reports at most this many entries, so that a report does not block its event loop.
+MAX_ENTRIES: Final = 2000
+# Even with the longest names, a part fits into one control message.
+ENTRIES_PER_PART: Final = 12
+MAX_SLOW_NODES: Final = 8
+# A member of a queue group holds no credit of the topic, so only its mailbox shows that it is slow.
+SLOW_QUEUE_LENGTH: Final = 100
+
+Entry = ReportedPublisher | ReportedSubscriber
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Whether some name matches both patterns."""
+    for tokens in zip(one.split("."), other.split("."), strict=False):
+        if ">" in tokens:
+            return True
+        if "*" not in tokens and tokens[0] != tokens[1]:
+            return False
+    return one.count(".") == other.count(".")
+
+
+class TopicList:
+    """Collects the publishers and subscribers of all nodes. A node learns only of topics that it may subscribe to."""
+
+    def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc, groups: Groups) -> None:
+        self._runtime = plane.runtime
+        self._mailboxes = plane.mailboxes
+        self._registry = registry
+        self._rpc = rpc
+        self._groups = groups
+        plane.dispatcher.register_control(AskTopics, self._handle_request)
+
+    async def collect(self, pattern: str, timeout_s: float) -> tuple[dict[str, list[Entry]], list[Unreached]]:
+        """The entries that match a pattern, by node, and the nodes whose entries are missing. Raises ``UsageError``."""
+        checked_group(pattern)
+        records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)
+        entries: dict[str, list[Entry]] = {record.node_id: [] for record in records}
+        failures = await asyncio.gather(*(self._ask(one, pattern, timeout_s, entries[one.node_id]) for one in records))
+        return entries, [each for each in failures if each and self._registry.table.is_present(each.node_id)]
+
+    async def _ask(self, record: NodeRecord, pattern: str, timeout_s: float, entries: list[Entry]) -> Unreached | None:
+        def add_part(report: TopicsReport) -> bool:
+            entries.extend(report.entries)
+            return report.is_last or len(entries) > MAX_ENTRIES
+
+        name = record.node_id
+        if name == self._runtime.node_id:
+            entries.extend(self._entries_for(name, pattern))
+        elif not record.supports_observers:
+            return Unreached(name, "earlier_version", "runs an older version that does not report its topics")
+        else:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._rpc.call_multipart(name, partial(AskTopics, pattern=pattern), TopicsReport, add_part)
+            except (TimeoutError, NetworkError):
+                return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
+        if len(entries) > MAX_ENTRIES:
+            return Unreached(
+                name, "not_asked", f"has over {MAX_ENTRIES:,} topics and subscribers: filter by a wildcard"
+            )
+        return None
+
+    def _handle_request(self, reply_to: Outbox, request: AskTopics) -> None:
+        entries = self._entries_for(reply_to.origin.node_id, request.pattern)
+        for at in range(0, max(1, len(entries)), ENTRIES_PER_PART):
+            end = at + ENTRIES_PER_PART
+            if reply_to.closed is None:
+                reply_to.append_control(TopicsReport(request.ticket, entries[at:end], is_last=end >= len(entries)))
+
+    def _entries_for(self, asker: str, pattern: str) -> list[Entry]:
+        allowed = (each for each in self._entries(pattern) if may_observe(self._runtime, asker, each.group))
+        return list(islice(allowed, MAX_ENTRIES + 1))
+
+    def _entries(self, pattern: str) -> Iterator[Entry]:
+        now = self._runtime.clock()
+        for group, agent_id, mode, queue in self._groups.subscribers():
+            if _overlap(pattern, group) and agent_id in self._mailboxes:
+                waiting = self._mailboxes[agent_id].queued
+                is_behind = waiting >= SLOW_QUEUE_LENGTH if queue else self._groups.slow_consumers.is_behind(agent_id)
+                yield ReportedSubscriber(group, agent_id, mode, queue, waiting, is_behind and waiting > 0)
+        for name, topic in self._groups.publisher.published.items():
+            meter = topic.meter
+            if name is not None and meter.messages and matches(pattern, name):
+                guests = self._runtime.access.guests
+                agents = [each for each in meter.agents if each in self._mailboxes and each not in guests]
+                has_clients = any(each in guests for each in meter.agents)
+                slow_nodes = topic.machine.slow_subscribers()[:MAX_SLOW_NODES]
+                yield ReportedPublisher(
+                    name, agents, meter.messages, *meter.rates(now), now - meter.last_at, slow_nodes, has_clients
+                )
