@@ -83,15 +83,16 @@ async def test_owner_that_is_cut_off_neither_reads_nor_writes(mesh):
     await serve(hub)
     await serve(other)
     key = await hub.call(key_on, hub.network, "other")
-    (own,) = [agent.agent_id for agent in other.network.registry.agents("Log.read") if agent.node_id == "other"]
+    agents = [agent for agent in other.network.registry.agents() if agent.node_id == "other"]
+    own = {name: agent.agent_id for agent in agents for name in agent.capabilities}
     await call(other, Log.add, key, "before")
-    running = call(other, Log.add, key, "cut off", 2)
+    running = call(other, Log.add, key, "cut off", 2, to=own["Log.add"])
     await asyncio.sleep(0.1)
     with mesh.partition("other"):
         await asyncio.sleep(1)
         with pytest.raises(zmesh.MinorityPartition, match=f"Log '{key}' is unavailable and unchanged"):
-            await call(other, Log.read, key, to=own)
-        with pytest.raises(zmesh.PeerLost):
+            await call(other, Log.read, key, to=own["Log.read"])
+        with pytest.raises(zmesh.PeerLost, match="its node lost its lease"):
             await running
         assert await call(hub, Log.add, key, "after") == 2
 

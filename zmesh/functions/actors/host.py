@@ -15,7 +15,7 @@ from zmesh.base.process.loop import finished
 from zmesh.coordinator.coordination import start_router, stop_router
 from zmesh.coordinator.keyed.client import KEY_BYTES
 from zmesh.coordinator.keyed.router import KeyRouter
-from zmesh.coordinator.keyed.runner import NOT_HERE, KeyedRunner
+from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, KeyedRunner
 from zmesh.coordinator.keyed.turns import AgentKey, DeadlockProbe
 from zmesh.errors import (
     ExpectedError,
@@ -276,7 +276,8 @@ class ActorHost:
         try:
             answer = await self._runner.answer_with(message, call.key.encode(), handle)
         except MinorityPartition as error:
-            raise self._maybe_applied(call, error) from None
+            lease_lost = PeerLost("its node lost its lease, because it was cut off or its event loop was blocked")
+            raise self._maybe_applied(call, lease_lost if str(error) == CUT_OFF else error) from None
         if failures:
             raise failures.pop()
         if answer == NOT_HERE:
