@@ -36,8 +36,6 @@ class FunctionOptions(NamedTuple):
     name: str | None = None
     concurrency: int | None = None
     raises: tuple[type[Exception], ...] = ()
-    read_only: bool = False
-    actor: str | None = None  # ``@zmesh.actor`` sets this to its name.
     durable: bool = False
     retries: int = 0
     time_limit_s: float | None = None
@@ -46,6 +44,8 @@ class FunctionOptions(NamedTuple):
     rate_limit: str | None = None
     concurrency_key: str | tuple[str, ...] | None = None
     concurrency_per_key: int | None = None
+    read_only: bool = False
+    actor: str | None = None  # ``@zmesh.actor`` sets this to its name.
 
 
 class ActorOptions(NamedTuple):
@@ -56,7 +56,8 @@ class ActorOptions(NamedTuple):
     methods: list[tuple[FunctionType, FunctionOptions]]
 
 
-JOB_OPTIONS: Final = FunctionOptions._fields[FunctionOptions._fields.index("retries") :]  # they need ``durable``
+_OPTIONS: Final = FunctionOptions._fields
+JOB_OPTIONS: Final = _OPTIONS[_OPTIONS.index("retries") : _OPTIONS.index("read_only")]  # they need ``durable``
 
 # The options of each scheduled function, by its module, name and schedule. ``zmesh-node`` reports the unserved ones.
 declared_schedules: Final[dict[tuple[str, str, str], FunctionOptions]] = {}

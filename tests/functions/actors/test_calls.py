@@ -230,6 +230,13 @@ async def test_idle_state_leaves_memory_and_a_change_in_the_store_is_never_overw
 
 
 @simulated
+async def test_stream_without_a_deadline_waits_for_the_first_owner(mesh):
+    hub = await mesh.node("hub")
+    await hub.serve(Log)
+    assert [letter async for letter in hub.remote(Log.spell, key="k")("ab")] == ["a", "b"]
+
+
+@simulated
 async def test_missing_or_invalid_key_is_explained(mesh):
     hub = await mesh.node("hub")
     await hub.serve(Log)
