@@ -1,8 +1,8 @@
 """Sensors publish readings. A watcher that starts late gets the last reading of each at once, and then new ones.
 
-python examples/sensors.py measure                      # in one terminal
-python examples/sensors.py watch 'sensors.*.temp'       # in another, or on another machine of the mesh, whenever
 zmesh-node --agent examples/sensors.py                  # runs the subscriber warn_of_frost
+python examples/sensors.py measure                      # in a second terminal
+python examples/sensors.py watch 'sensors.*.temp'       # in another, or on another machine of the mesh, whenever
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
 """A FastAPI page shows the readings of sensors.py as they are published, with server-sent events.
 
+zmesh-node
 python examples/sensors.py measure
 uvicorn --app-dir examples --timeout-graceful-shutdown 1 sensors_page:app       # then open http://localhost:8000
 """

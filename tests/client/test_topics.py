@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-import time
 from dataclasses import dataclass
 
 import numpy as np
@@ -103,7 +102,9 @@ def test_newest_event_is_chosen_when_the_subscriber_asks(api):
             for level in range(last - 4, last + 1):
                 topic.publish(level)
                 assert values(every, 1) == [level]
-            time.sleep(0.1)  # The subscriber is busy for longer than an event counts as fresh.
+            # An event counts as the newest for 30 ms after it has arrived.
+            with pytest.raises(zmesh.RequestTimeout):
+                every.receive(0.1)
             assert values(newest, 1) == [last]
 
 

@@ -36,6 +36,7 @@ PRIVATE_NAMES_IN_TESTS = 10  # lower it when there are fewer, and never raise it
 AWAITED_TASKS = {
     "zmesh/client/areas/locks.py": 1,
     "zmesh/client/portal.py": 1,
+    "zmesh/topics/reader.py": 1,
     "zmesh/node/clients/server.py": 1,
     "zmesh/client/async_channels.py": 2,
     "zmesh/node/real_environment.py": 1,

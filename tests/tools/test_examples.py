@@ -27,6 +27,7 @@ from tests.tools.programs import (
     config_of,
     environment,
     example,
+    run_here,
     soon,
 )
 
@@ -88,7 +89,6 @@ def test_a_listener_that_has_heard_enough_ends_the_story(tmp_path: Path) -> None
         ("elected_leader", "ann"),
         ("fast_sender",),
         ("fenced_resource", "write", "ann"),
-        ("sensors", "measure"),
         ("shared_counter", "count", "1000000"),
         ("storyteller", "listen"),
         ("worker", "ask", "hi"),
@@ -137,6 +137,7 @@ def test_the_pool_spares_the_slow_worker_and_loses_nothing_with_one(tmp_path: Pa
 
 @pytest.mark.slow
 def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path) -> None:
+    assert run_here("zmesh", "init", home=tmp_path).returncode == 0
     with Program(example("sensors", "measure"), home=tmp_path, more=UNBUFFERED) as sensors:
         sensors.line("measuring: sensors.hall.temp, sensors.roof.temp, sensors.hall.humidity")
         with Program(example("sensors", "watch", "sensors.*.temp"), home=tmp_path, more=UNBUFFERED) as watcher:
@@ -145,6 +146,8 @@ def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path)
             watcher.expect(lambda e: "hall.temp" in e.get("text", "") and "retained" not in e["text"])
             watcher.signal(signal.SIGINT)
             assert watcher.wait() == (0, "")
+        sensors.signal(signal.SIGINT)
+        assert sensors.wait() == (0, "")
 
 
 @pytest.mark.slow

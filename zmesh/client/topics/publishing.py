@@ -84,7 +84,7 @@ class Burst:
         self._events.append(event)
         if self._wakeup.locked():
             self._wake()
-        return self._is_open or not self._withdraw(event)
+        return self._is_open or not self._withdraw(event)  # type: ignore[unreachable]  # another thread ends it
 
     def _withdraw(self, event: PackedEvent) -> bool:
         """Take back an event that was added as the burst ended. Return False if it is in the last batch."""
