@@ -281,6 +281,22 @@ def test_fork_during_a_burst_neither_repeats_nor_loses_events(make_worker):
     assert output_of(make_worker(), program) == ["True"]
 
 
+@pytest.mark.slow
+def test_clients_find_each_other_when_no_node_runs(make_worker):
+    founder = make_worker()
+    founder.serve()
+    founder.leave()
+    settings = config(founder.home, None)
+    listed = founder.home / "default/topic-clients"
+    with zmesh.connect(settings) as mesh, mesh.topic("level", int).subscribe() as events:
+        (listed / "killed.address").touch()
+        for level in (1, 2):
+            with zmesh.connect(settings) as publisher:
+                publisher.topic("level", int).publish(level)
+        assert values(events, 2) == [1, 2]
+    assert list(listed.iterdir()) == []
+
+
 def test_publishing_script_imports_neither_asyncio_nor_logging(make_worker):
     program = "import sys; mesh.topic('a', int).publish(1); print(*{'asyncio', 'logging', 'zmq'} & set(sys.modules))"
     assert output_of(make_worker(), program) == []

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import IncidentKind
+from zmesh.client.topics.rendezvous import meet_other_clients
 from zmesh.errors import UnknownFunction
 from zmesh.messaging.pending_requests import OnProgress
 from zmesh.node.clients.messages import Op, Request, encode
@@ -42,10 +44,14 @@ class LocalOperations:
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
         self._operations = Operations(network, network._functions)
+        self._must_meet_clients = isinstance(network, ClientNetwork)
+        self._meeting = asyncio.Lock()
 
     async def perform(self, request: Request, on_progress: OnProgress | None) -> bytes:
         if self._is_alone():
             await self._network._node_on_loop.peer_finder.meet_local_nodes()
+        if self._must_meet_clients and request.op.rules.area == "topics":
+            await self._meet_clients()
         try:
             result = await self._operations.perform(request, on_progress)
         except UnknownFunction as error:
@@ -57,12 +63,20 @@ class LocalOperations:
     async def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
         if self._is_alone():
             await self._network._node_on_loop.peer_finder.meet_local_nodes()
+        if self._must_meet_clients and request.op.rules.area == "topics":
+            await self._meet_clients()
         try:
             async with aclosing(self._operations.items(request, on_progress)) as items:
                 async for item in items:
                     yield item
         except UnknownFunction as error:
             raise self._explained(error) from None
+
+    async def _meet_clients(self) -> None:
+        async with self._meeting:
+            if self._must_meet_clients:
+                await meet_other_clients(self._network._node_on_loop)
+                self._must_meet_clients = False
 
     def _is_alone(self) -> bool:
         return self._network.config.client and self._network.is_alone

@@ -169,6 +169,10 @@ class PeerFinder:
             with suppress(RequestTimeout):
                 await self._registry.wait_for_others(self._runtime.with_min_wait(LOCAL_NODE_TIMEOUT_S))
 
+    def dial(self, address: tuple[str, int]) -> None:
+        """Dial a node of this machine that is not listed in the key directory."""
+        self._control.dial([address], persistent=False)
+
     def _local_peers(self) -> list[RunningNode]:
         """The other nodes of this machine, with which this one should be connected."""
         return [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]

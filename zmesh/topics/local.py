@@ -74,11 +74,9 @@ class LocalTopics:
     async def batches(self, options: SubscribeOptions) -> AsyncGenerator[EventBatch]:
         """Subscribe until the generator is closed. Unread events stay in the agent's mailbox, which is bounded."""
         node = self._functions.node()
-        if node.config.client:
-            if options.durable:
-                await asyncio.sleep(NO_JOURNAL_DELAY_S)
-                raise JournalError(NO_JOURNAL)
-            await node.initial_sync.wait_until_complete()
+        if options.durable and node.config.client:
+            await asyncio.sleep(NO_JOURNAL_DELAY_S)
+            raise JournalError(NO_JOURNAL)
         metadata = {"name": options.program} if options.program else None
         agent = node.agent_manager.register(queue_member_id(node, options), (), None, metadata, None, 1, QUEUE_LIMIT)
         mailbox = node.plane.mailboxes[agent.agent_id]

@@ -3,4 +3,5 @@
 - ``publishing``: sends single events as requests, and bursts in batches from a thread.
 - ``blocking``: ``BlockingTopic``, ``BlockingSubscription`` and their backend.
 - ``asynchronous``: the backend of an ``AsyncClient``.
+- ``rendezvous``: how clients with their own nodes find each other on one machine.
 """
