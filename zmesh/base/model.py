@@ -342,6 +342,11 @@ class AgentMessage(msgspec.Struct, gc=False):
         raise UsageError(f"cannot report progress on {self!r:.200}, because it is not a request")
 
 
+def encoded_answer(payload: bytes, encoding: Encoding) -> AgentMessage:
+    """A handler's result that has an encoding. The other fields of the message are not sent."""
+    return AgentMessage(0, payload=payload, timestamp=0, message_id="", encoding=encoding)
+
+
 @exported_from("zmesh")
 class MissedMessages(msgspec.Struct, frozen=True):
     """``count`` consecutive messages that an agent will never get (``Agent.on_missed``)."""

@@ -27,6 +27,7 @@ from zmesh.base.model import (
     MessageType,
     MissedMessages,
     Overflow,
+    encoded_answer,
     is_agent_id,
 )
 from zmesh.base.process.forks import senders
@@ -49,7 +50,7 @@ from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.groups.queue_groups import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.mailboxes.handlers import Answer, Handler, encoded_answer, is_streamed, joined_items
+from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
 from zmesh.messaging.pacing import SendPacer

@@ -11,7 +11,7 @@ import pytest
 
 import zmesh
 from tests.coordinator.simulated.test_departed_nodes import components_of
-from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, link_of, node_of, read, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, always_batch, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
 from zmesh.messaging.context import unsealed
 from zmesh.security import Keystore
@@ -71,6 +71,7 @@ async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatc
     monkeypatch.setattr("zmesh.messaging.agent.KEY_LIFETIME_S", 0.01)  # simulated nodes have no keys
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         agent = await a.register_agent(7)
         await b.register_agent(2, ["door"], lambda message: None)
         await a.registry.wait_for_agent(2)

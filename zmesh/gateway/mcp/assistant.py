@@ -21,7 +21,17 @@ import msgspec
 from msgspec import Raw
 
 from zmesh.base.incidents import Incident, IncidentLog
-from zmesh.base.model import AgentMessage, Capability, Encoding, MessageType, NodeStatus, Overflow, destination, now_ms
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    Encoding,
+    MessageType,
+    NodeStatus,
+    Overflow,
+    destination,
+    encoded_answer,
+    now_ms,
+)
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
 from zmesh.gateway.json_input import for_json
@@ -251,7 +261,7 @@ class AssistantInbox:
             )
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
-        entry.end(AgentMessage(0, payload=text.encode(), encoding=encoding_of(text.encode())))
+        entry.end(encoded_answer(text.encode(), encoding_of(text.encode())))
         if entry in self._read_last:  # so the assistant has got them
             self._is_in_doubt = False
 

@@ -34,7 +34,7 @@ from zmesh import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.base.model import destination, now_ms
+from zmesh.base.model import destination, encoded_answer, now_ms
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
 from zmesh.gateway.json_input import for_json, outline
@@ -61,7 +61,6 @@ from zmesh.gateway.websocket.flow_control import (
     content_of,
 )
 from zmesh.gateway.websocket.messages import Codec, Line, check_content, check_size, encoding_in, format_fields
-from zmesh.messaging.mailboxes.handlers import encoded_answer
 from zmesh.security import Act
 
 MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error

@@ -305,11 +305,6 @@ class ResponseSender:
         return route
 
 
-def encoded_answer(payload: bytes, encoding: Encoding) -> AgentMessage:
-    """A handler's result that has an encoding. The other fields of the message are not sent."""
-    return AgentMessage(0, payload=payload, timestamp=0, message_id="", encoding=encoding)
-
-
 def _payload_of(result: object) -> tuple[bytes, Encoding]:
     """The payload and the encoding of a handler's result. Raises ``TypeError``, ``UsageError``."""
     encoding = BYTES

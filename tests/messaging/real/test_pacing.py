@@ -101,6 +101,7 @@ async def test_a_tight_loop_is_batched_and_a_slow_one_after_it_is_not(tmp_path):
         for _ in range(9_999):
             await agent.publish("news", b"fast")
         assert statistics(network)["frames_sent"] - frames < 2_000
+        read_sensor()
         while node_of(network).agent_manager.pacer.batching_thread:
             read_sensor()
         await agent.publish("news", b"slow")
