@@ -265,6 +265,12 @@ async def test_a_handler_is_cancelled_when_its_caller_has_gone(tmp_path: Path) -
 
 
 @in_loop
+async def test_mqtt_filter_gets_a_hint_in_a_comment(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (_, client), client.get("/v1/listen/lab.+") as answer:
+        assert b"\n: 'lab.+' looks like" in await answer.content.readuntil(b"MQTT")
+
+
+@in_loop
 async def test_a_group_is_heard_until_the_listener_goes(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
         description, speaker = await described(client), await network.register_agent(7)

@@ -38,6 +38,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.model import Encoding, destination, payload_fields
+from zmesh.base.wildcards import mqtt_hint
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.gateway.errors import KeyNotFound, Unauthenticated
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
@@ -496,6 +497,8 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
     try:
         agent.on_missed(backlog.miss)
         await agent.join_group(group, last=params.last, last_values=params.last_values, newest=params.newest)
+        if hint := mqtt_hint(group):
+            yield "", f" {hint}"
         while True:
             await backlog.wakeup.wait()
             if backlog.missed:

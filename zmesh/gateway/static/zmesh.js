@@ -812,6 +812,9 @@ export class Mesh extends EventTarget {
 
   async join(group, listener, options = {}) {
     checked("join", options);
+    if (/(^|[./])(\+($|[./])|#$)/.test(group)) {
+      console.warn(`zmesh: "${group}" looks like an MQTT filter: write "." for "/", "*" for "+", and ">" for "#"`);
+    }
     const listeners = this.#joined.get(group) ?? new Map();
     const isFirst = listeners.size === 0;
     const membership = {};

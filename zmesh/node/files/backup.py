@@ -37,6 +37,7 @@ from zmesh.state.backup import purge_raft_copy
 
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
+    "*.address",
     *("lock", "*.lock", "running.json", "gateway.json"),  # they belong to a running process
     *("reserve", "*-reserve"),  # empty space
     *(".*", "*.new", "*.new-*"),  # files that are being written
