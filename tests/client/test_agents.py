@@ -13,6 +13,8 @@ import pytest
 import zmesh
 from tests.client.apis import EVERY_KIND
 from tests.support.real_meshes import PATIENCE_S
+from zmesh.client.request_queue import result_of
+from zmesh.node.clients.messages import Op, Options, Request
 
 LOW = zmesh.MessagePriority.LOW
 JSON = zmesh.Encoding.JSON
@@ -163,3 +165,13 @@ def test_a_lost_request_is_sent_again_only_if_it_is_idempotent(api, node):
         register(node, 8)
         assert isinstance(plain.exception(), zmesh.PeerLost)
         assert (idempotent.result().payload, waiting.result().agent_id) == (b"again", 8)
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_the_protocol_needs_only_the_destination_of_a_message(api, node):
+    received = register(node)
+    result_of(api, Request(Op.SEND, options=Options(to=7)))
+    message = received.get(timeout=PATIENCE_S)
+    assert (message.ttl, message.is_durable, message.encoding) == (0, False, zmesh.Encoding.BYTES)
+    with pytest.raises(zmesh.UsageError, match="needs an agent id"):
+        result_of(api, Request(Op.SEND))
