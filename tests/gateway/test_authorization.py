@@ -101,6 +101,7 @@ WEBSOCKET = {
     "publish": ("publish to news", '{"group": "news"}'),
     "join": ("subscribe to news", '{"group": "news"}...', '{"group": "news", "queue": "q"}...'),
     "leave": (ANY_TOKEN, '{"group": "news"}'),
+    "serve": ("offer page", '{"name": "page"}...'),
     "presence": (ANY_TOKEN, "{}..."),
     "keys": (FILTERED, "{}"),
     "watch": (FILTERED, "{}..."),

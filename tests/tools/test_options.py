@@ -48,6 +48,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "durable_takeover_s": ("2.5", "2.5", 2.5),
     "durable_absence_s": ("3600", "3600", 3600.0),
     "http": ("127.0.0.1:8080", '"127.0.0.1:8080"', "127.0.0.1:8080"),
+    "zmq": ("5555", '"5555"', "5555"),
     "http_certificate": ("c.pem", '"c.pem"', "c.pem"),
     "http_key": ("k.pem", '"k.pem"', "k.pem"),
     "http_origin": ("https://a.example", '["https://a.example"]', ("https://a.example",)),

@@ -293,7 +293,7 @@ async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_conn
         ([b"MDPW01"], "not a command"),
         ([b"MDPW01", b"\x01"], "READY must be followed"),
         ([b"MDPW01", b"\x01", b"zmesh.get"], "reserved"),
-        ([b"MDPW01", b"\x01", b"add", {"stream": True}], "'MDPW02'"),
+        ([b"", b"MDPW01", b"\x01", b"add", {"stream": True}], "'MDPW02'"),
     ]:
         await program.send(*frames)
         assert text in (await program.receive())[-1].decode()
@@ -318,6 +318,37 @@ async def test_connections_bytes_and_unanswered_requests_are_limited(front, capl
     await until(lambda: "has 10 unanswered requests" in caplog.text)
 
 
+@functools.partial(with_frontend, limits=Limits(body_bytes=MIB))
+async def test_replies_that_wait_for_their_client_count_towards_the_limit(front):
+    results = []
+
+    async def large() -> str:
+        results.append("x" * 2 * MIB)
+        return results[-1]
+
+    await front.network.serve(large)
+    program = front.program(front.keys() | {zmq.RCVHWM: 1})
+    for _ in range(20):
+        await program.send(b"MDPC01", b"large")
+    await until(lambda: len(results) == 20)
+    assert b"TooMuch" in [(await program.receive())[-2] for _ in range(20)]
+
+
+@with_frontend
+async def test_only_the_unread_items_of_a_worker_count_towards_its_limit(front):
+    worker = await front.program().serve("parts", stream=True)
+    items = aiter(front.network.remote("parts")())
+    first = asyncio.ensure_future(anext(items))
+    address = (await worker.receive())[2]
+    await worker.send(b"MDPW02", b"\x03", address, b"", b"1".ljust(9 * MIB))
+    assert await first == 1
+    await worker.send(b"MDPW02", b"\x03", address, b"", b"2".ljust(9 * MIB))
+    assert await anext(items) == 2
+    await worker.send(b"MDPW02", b"\x03", address, b"", b"3".ljust(16 * MIB))
+    with pytest.raises(zmesh.HandlerFailed, match="bytes ahead of its caller"):
+        await anext(items)
+
+
 @with_frontend
 async def test_a_worker_streams_in_messagepack_and_reports_errors(front):
     worker = await front.program().serve("parts", stream=True, encoding="msgpack")
@@ -327,7 +358,6 @@ async def test_a_worker_streams_in_messagepack_and_reports_errors(front):
     assert await asyncio.gather(front.program().ask("parts"), worker.answer(b"7")) == [55, b"\x80"]
     for final, error, text in [
         ([ERROR, b"RangeError", b"too far"], zmesh.HandlerFailed, "RangeError: too far"),
-        ([bytes(16 * MIB)], zmesh.HandlerFailed, "bytes ahead of its caller"),
         ([b"two", b"frames"], zmesh.PeerLost, "disconnected"),
     ]:
         with pytest.raises(error, match=text):
