@@ -13,7 +13,7 @@ import zmq
 import zmq.asyncio
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Encoding
 from zmesh.base.model import now_ms
 from zmesh.gateway.limits import MIB, Limits
@@ -129,11 +129,6 @@ def with_frontend(test, limits=None):
     return in_loop(run)
 
 
-async def until(condition):
-    while not condition():  # noqa: ASYNC110  # The conditions have no events.
-        await asyncio.sleep(0.01)
-
-
 @with_frontend
 async def test_a_program_calls_streams_and_spawns(front):
     await front.network.serve(greet)
@@ -209,7 +204,7 @@ async def test_a_program_that_does_not_read_stalls_nobody_and_learns_what_it_mis
     assert [int(await reader.part()) for _ in range(600)] == list(range(600))
     agents = len(front.network.registry.agents())
     subscriber.socket.close(0)
-    await until(lambda: len(front.network.registry.agents()) < agents)
+    await until(lambda: len(front.network.registry.agents()) < agents, "the subscription has ended")
 
 
 @with_frontend
@@ -266,8 +261,10 @@ async def test_revoking_a_key_ends_only_its_subscriptions_and_functions(front, c
     await front.program().ask("zmesh.publish", {"topic": "news", "value": 1})
     assert (await revoked.receive())[-3:-1] == [ERROR, b"NotLetIn"]
     assert (await other.part())["value"] == 1
-    await until(lambda: "rejected a ZeroMQ client at 127.0.0.1: this token is not valid" in caplog.text)
-    await until(lambda: not front.network.registry.agents("add"))
+    await until(
+        lambda: "rejected a ZeroMQ client at 127.0.0.1: this token is not valid" in caplog.text, "the key is rejected"
+    )
+    await until(lambda: not front.network.registry.agents("add"), "the function is gone")
 
 
 @with_frontend
@@ -311,11 +308,11 @@ async def test_connections_bytes_and_unanswered_requests_are_limited(front, capl
         await program.subscribe(f"t{number}")
     assert "use wildcards" in await program.ask("zmesh.subscribe")
     front.program()
-    await until(lambda: "limit of 2 connections" in caplog.text)
+    await until(lambda: "limit of 2 connections" in caplog.text, "a connection is rejected")
     monkeypatch.setattr(session, "MAX_QUEUED", 10)
     for _ in range(session.MAX_RUNNING):
         await program.send(b"MDPC01", b"stuck")
-    await until(lambda: "has 10 unanswered requests" in caplog.text)
+    await until(lambda: "has 10 unanswered requests" in caplog.text, "the client is disconnected")
 
 
 @functools.partial(with_frontend, limits=Limits(body_bytes=MIB))
@@ -330,7 +327,7 @@ async def test_replies_that_wait_for_their_client_count_towards_the_limit(front)
     program = front.program(front.keys() | {zmq.RCVHWM: 1})
     for _ in range(20):
         await program.send(b"MDPC01", b"large")
-    await until(lambda: len(results) == 20)
+    await until(lambda: len(results) == 20, "all calls have run")
     assert b"TooMuch" in [(await program.receive())[-2] for _ in range(20)]
 
 
@@ -402,7 +399,7 @@ async def test_the_majordomo_pattern_works_unchanged(front, version):
         asyncio.TaskGroup() as group,
     ):
         serving = group.create_task(worker.serve(lambda arguments: 1 / arguments["x"]))
-        await until(lambda: front.network.registry.agents("invert"))
+        await until(lambda: front.network.registry.agents("invert"), "the worker is registered")
         assert await client.request("invert", {"x": 4}) == 0.25
         with pytest.raises(zmesh.HandlerFailed, match="ZeroDivisionError"):
             await client.request("invert", {"x": 0})
