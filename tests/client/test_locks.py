@@ -16,6 +16,7 @@ from tests.support.real_meshes import PATIENCE_S
 def test_lock_has_one_holder_and_its_fence_ends_with_it(api, caplog):
     report = api.state.strong("report", str)
     lock = api.coordinator.lock("door", timeout_s=0)
+    assert lock.fencing_token == 0
     tokens = []
     for _ in range(2):
         with lock:

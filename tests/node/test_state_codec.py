@@ -90,3 +90,8 @@ def test_bytes_of_other_writers_are_read_with_the_type(kind, stored, value):
 def test_wrong_type_is_refused(kind, value):
     with pytest.raises(zmesh.UsageError, match="'k'"):
         codec_for("k", kind).to_bytes(value)
+
+
+def test_order_of_a_dict_does_not_matter_for_equality_but_the_shape_of_an_array_does():
+    assert codec_for("k", dict[str, int]).are_equal({"a": 1, "b": 2}, {"b": 2, "a": 1})
+    assert not codec_for("k", np.ndarray).are_equal(np.array([1]), np.array([[1]]))
