@@ -23,6 +23,7 @@ class RecordedPublication(msgspec.Struct, frozen=True):
 
     group: str
     payload: str
+    event: Literal["message"] = "message"
     encoding: Literal["utf-8", "base64"] = "utf-8"
     format: Literal["bytes", "json", "packed"] = "bytes"
     key: str = ""
@@ -45,7 +46,7 @@ def read_recording(data: bytes, name: str) -> tuple[list[RecordedPublication], l
                 missed += msgspec.convert(event.get("count"), int)
             elif kind == "message" and event.get("group", "") is None:
                 unpublished += 1
-            elif kind == "message":
+            elif kind == "message" or "payload" in event:
                 messages.append(_checked_message(event))
         except (msgspec.ValidationError, ValueError, UsageError) as error:
             raise UsageError(f"line {line} of {name} is not a recorded message ({error}): {_ADVICE}") from None

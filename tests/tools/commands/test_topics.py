@@ -167,7 +167,13 @@ def test_a_recording_may_come_from_windows_or_jq(data):
 
 @pytest.mark.parametrize(
     "line",
-    ['{"group": "a", "pay', "7", '{"group": "a.*", "payload": ""}', '{"group":"a","payload":"?","encoding":"base64"}'],
+    [
+        '{"group": "a", "pay',
+        "7",
+        '{"event": "Message", "group": "a", "payload": ""}',
+        '{"group": "a.*", "payload": ""}',
+        '{"group":"a","payload":"?","encoding":"base64"}',
+    ],
 )
 def test_a_damaged_recording_is_refused_with_its_line(line):
     with pytest.raises(zmesh.UsageError, match="line 6 of 'f'"):
