@@ -195,7 +195,8 @@ async def test_the_policy_applies_to_observers_and_to_the_list(mesh):
     await chair.publish("weather", b"")
     await soon(lambda: watcher.messages)
     await hub.apply_policy(phone_may('may.subscribe_to = ["weather"]'))
-    await chair.publish("news", b"secret")
+    for _ in range(5):
+        await chair.publish("news", b"secret")
     entries, _ = await node_of(phone).topic_list.collect(">", 2)
     assert [each.group for each in entries["hub"]] == ["weather"]
     await hub.apply_policy(HUB)
@@ -204,7 +205,7 @@ async def test_the_policy_applies_to_observers_and_to_the_list(mesh):
             pass
     await hub.apply_policy(OPEN)
     await chair.publish("news", b"after")
-    await soon(lambda: watcher.total == 3)
+    await soon(lambda: watcher.total == 7)
     assert watcher.payloads == [b"before", b"after"]
     assert watcher.missed[0].was_forbidden
 
@@ -265,3 +266,17 @@ async def test_a_node_with_too_many_topics_says_that_its_list_is_incomplete(mesh
     assert "over 2,000" in unreached[0].detail
     topics, unreached = await topics_of(b, "1.*")
     assert (len(topics), unreached) == (1050, [])
+
+
+@simulated
+async def test_a_rate_spans_two_periods_and_a_busy_subscriber_without_a_backlog_is_not_slow(mesh):
+    a = await mesh.node("a")
+    sensor = await a.register_agent(1)
+    await (await a.register_agent(2, handler=lambda _: asyncio.sleep(10))).join_group("lab")
+    for _ in range(3):
+        await asyncio.sleep(6)
+        await (await sensor.publish("lab", b"")).sent()
+    await asyncio.sleep(2)
+    topics, _ = await topics_of(a)
+    assert topics["lab"].messages_per_s == pytest.approx(2 / 8, rel=0.01)
+    assert not topics["lab"].subscribers[0].is_slow
