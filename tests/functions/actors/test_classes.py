@@ -135,3 +135,18 @@ def test_key_is_part_of_the_identity_of_a_step():
     network = zmesh.AgentNetwork()
     identities = [Step(network.remote(Log.add, key=key), ("line",), {}).identity for key in "aab"]
     assert identities[0] == identities[1] != identities[2]
+
+
+def test_added_field_is_part_of_a_result():
+    @dataclass
+    class Item:
+        name: str = ""
+        count: int = 1
+
+    @dataclass
+    class Cart:
+        items: list[Item] = field(default_factory=list)
+
+    cart = StateCodec(Cart).decode(zmesh.pack({"items": [{"name": "tea"}]}))
+    assert zmesh.unpack(zmesh.pack(cart.items, list[Item])) == [{"name": "tea", "count": 1}]
+    assert vars(StateCodec(Item).decode(zmesh.pack({"name": "tea"}))) == {"name": "tea", "count": 1}

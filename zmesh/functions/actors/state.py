@@ -16,7 +16,8 @@ from msgspec import DecodeError, Raw, msgpack
 
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import UNREADABLE, Mismatch, reader_of
-from zmesh.functions.values.graph import Record
+from zmesh.functions.values.checks import set_class_defaults
+from zmesh.functions.values.graph import CLASS_DEFAULTS, Record
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
@@ -41,6 +42,7 @@ class StateCodec:
         if not isinstance(record, Record) or record.is_array or record.is_root:
             raise UsageError(f"the state of {self._name} has no named fields: {remedy}")
         self.fields = {field.name for field in record.fields}
+        self._has_nested_defaults = any(CLASS_DEFAULTS in field.type.traits for field in record.fields)
         for field in record.fields:
             if field.is_required:
                 hint = ". A method gets its key from context.actor_key" if field.name == "key" else ""
@@ -50,6 +52,13 @@ class StateCodec:
         """Raises ``TypeError``."""
         if not data:
             return self._cls()
+        instance = self._read(data)
+        # A method may return an object that was stored before a field was added.
+        if self._has_nested_defaults or len(getattr(instance, "__dict__", self.fields)) < len(self.fields):
+            set_class_defaults(self._reader.type, instance)
+        return instance
+
+    def _read(self, data: bytes) -> Any:
         try:
             return self._reader.quickly(data)
         except UNREADABLE:
