@@ -18,7 +18,10 @@ def folder_of(package):
 
 
 def test_pyright_accepts_the_examples_and_rejects_exactly_the_wrong_calls(tmp_path):
-    files = [*ROOT.glob("tests/*/typed_program.py"), ROOT / "tests/client/typed_clients.py"]
+    files = [
+        ROOT / "tests" / f"{name}.py"
+        for name in ("functions/typed_program", "client/typed_clients", "topics/typed_topics")
+    ]
     files += [ROOT / "examples" / f"{name}.py" for name in ("planner", "web_app", "telemetry")]
     for number, file in enumerate(files):
         (tmp_path / f"program_{number}.py").write_text(file.read_text())
