@@ -76,3 +76,11 @@ def test_subscriber_keeps_its_connection_to_a_publisher_that_has_not_answered_ye
 def test_only_subscribers_reconnect_without_backoff(kind: int, backoff_ms: int) -> None:
     with zmq.Context() as context, SocketConfig(kind).open(context) as socket:
         assert socket.get(zmq.RECONNECT_IVL_MAX) == backoff_ms
+
+
+def test_several_messages_before_the_answer_are_no_restart() -> None:
+    subscriber = NumberedSubscriberMachine(b"", bytes(16))
+    publisher = NumberedPublisherMachine(1)
+    for _ in range(2):
+        (sent,) = publisher.publish(0.0, *OPENED)
+        assert subscriber.receive(0.0, PUBLISHER, sent.frames) == [DeliverItem(OPENED)]
