@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from dataclasses import dataclass
@@ -325,3 +326,10 @@ def test_starting_node_holds_events_for_its_subscribers(api, node):
         node.clients.mark_ready()
         assert values(events, 1) == [1]
     publisher.join()
+
+
+@attached
+def test_subscription_is_listed_under_the_name_of_its_program(api, node, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["/opt/display.py", "--all"])
+    with api.topic("level").subscribe():
+        assert {"name": f"display.py[{os.getpid()}]"} in [agent.metadata for agent in node.network.registry.agents()]

@@ -180,3 +180,16 @@ async def test_invalid_subscribers_are_refused(mesh):
         on_a(on_a(lambda value: None))
     with pytest.raises(zmesh.UsageError, match="without yield"):
         on_a(lambda value: (yield))
+
+
+@simulated
+async def test_subscriber_takes_waiting_events_in_bounded_batches(mesh):
+    a = await mesh.node("a")
+    topic = a.topic("data", bytes)
+    async with topic.subscribe() as events:
+        for _ in range(10):
+            await topic.publish(bytes(100_000))
+            await asyncio.sleep(0.01)
+        event = await events.receive()
+        assert a.statistics().messages_queued == 7
+    assert type(event).__module__ == "zmesh"
