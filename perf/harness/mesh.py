@@ -260,12 +260,12 @@ async def send_all(
     await channel.wait_async()
     async with timed(network, job.way) as watch:
         payload = bytes(job.size)
-        sent = 0
+        sent, last = 0, None
         for batch in job.batches(job.count):
             for _ in range(batch):
                 last = await agent.send(to, payload)
             sent += batch
-        if sent < job.count:
+        if last is None or sent < job.count:
             last = await agent.send(to, b"")
         await last.delivered(timeout_s=STALL_S)
         await channel.wait_async()

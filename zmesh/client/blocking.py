@@ -103,7 +103,7 @@ class BlockingClient:
         self, function: MethodTakesAnything[P, Coroutine[Any, Any, R]], /, *, key: str, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
+    def remote(
         self, function: MethodTakesAnything[P, R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload

@@ -198,7 +198,7 @@ def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0)
     Raises:
         UsageError: An option is invalid, or the class has no method with ``@zmesh.function``.
     """
-    if name is not None and not (isinstance(name, str) and all(part.isidentifier() for part in name.split("."))):
+    if name is not None and (name != str(name) or not all(part.isidentifier() for part in name.split("."))):
         raise UsageError(f"name={name!r:.100} must be an identifier, or several with dots, such as 'shop.Cart'")
     if not (is_number(idle_s) and 0 < idle_s < inf):
         raise UsageError(f"idle_s={idle_s!r:.100} must be a positive number of seconds")

@@ -35,7 +35,7 @@ class RemoteFactory(ABC):
         self, function: MethodTakesAnything[P, Coroutine[Any, Any, R]], /, *, key: str, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
+    def remote(
         self, function: MethodTakesAnything[P, R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
