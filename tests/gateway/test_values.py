@@ -80,7 +80,7 @@ async def test_published_values_arrive_as_the_json_of_a_function(desk):
         assert event["payload"] == op["text"] == "2"
         assert not {"format", "value", "value_error"} & {*event, *op}
         event, _ = await publish(zmesh.pack("x" * MAX_VALUE_BYTES), PACKED)
-        assert "are not converted" in event["value_error"]
+        assert "above 1,048,576 bytes are not converted" in event["value_error"]
 
 
 @at_desk

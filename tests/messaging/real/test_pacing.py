@@ -41,14 +41,14 @@ async def add_display(network: zmesh.AgentNetwork, on_payload) -> None:
 
 
 @asynccontextmanager
-async def sensor_and_display(home, transport="unix"):
+async def sensor_and_display(home, transport="unix", on_payload=None):
     """A new node on this loop, its agent, and a queue of what a node in another thread receives."""
     received = SimpleQueue()
     is_done = threading.Event()
 
     async def display():
         async with zmesh.AgentNetwork(config(home, "display", **TRANSPORTS[transport])) as network:
-            await add_display(network, received.put)
+            await add_display(network, on_payload or received.put)
             received.put(network.info().addresses)
             await asyncio.to_thread(is_done.wait)
 
@@ -110,6 +110,23 @@ async def test_a_tight_loop_is_batched_and_a_slow_one_after_it_is_not(tmp_path):
         receipts = [await agent.publish("news", b"one of many sensors") for _ in range(3 * MAX_TOKENS)]
         assert receipts[-1].state is not zmesh.MessageState.QUEUED
     assert "zmesh-pacer" not in [thread.name for thread in threading.enumerate()]
+
+
+@in_loop
+async def test_a_large_message_gets_a_tenth_of_the_pause_to_leave(tmp_path):
+    may_continue = threading.Event()
+    async with sensor_and_display(tmp_path, on_payload=lambda _: may_continue.wait()) as (_, agent, _):
+        try:
+            await (await agent.send(2, b"blocks the display, which then acknowledges nothing")).sent()
+            read_sensor()
+            await agent.send(2, b"small")
+            time.sleep(0.3)
+            began = time.monotonic()
+            async with asyncio.timeout(PATIENCE_S):
+                await agent.send(2, bytes(100_000))
+            assert time.monotonic() - began > 0.025
+        finally:
+            may_continue.set()
 
 
 @in_loop
