@@ -64,8 +64,8 @@ async def sensor_and_display(home, transport="unix", on_payload=None):
         await running
 
 
-def read_sensor() -> None:
-    time.sleep(YIELD_AFTER_S)
+def read_sensor(duration_s: float = YIELD_AFTER_S) -> None:
+    time.sleep(duration_s)
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -120,7 +120,7 @@ async def test_a_large_message_gets_a_tenth_of_the_pause_to_leave(tmp_path):
             await (await agent.send(2, b"blocks the display, which then acknowledges nothing")).sent()
             read_sensor()
             await agent.send(2, b"small")
-            time.sleep(0.3)
+            read_sensor(0.3)
             began = time.monotonic()
             async with asyncio.timeout(PATIENCE_S):
                 await agent.send(2, bytes(100_000))
