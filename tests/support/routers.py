@@ -131,8 +131,8 @@ class Internet:
         )
 
     def close_ports(self, machine: Machine, *ports: int) -> None:
-        """Silently drop all packets to these TCP ports of a machine."""
-        rule = f"tcp dport {{ {', '.join(map(str, ports))} }} drop"
+        """Silently drop all packets from other machines to these TCP ports of a machine."""
+        rule = f"iifname != lo tcp dport {{ {', '.join(map(str, ports))} }} drop"
         _nft(machine, f"table inet ports {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
 
     def block(self, machine: Machine, *sources: Machine, only_new: bool = False) -> None:

@@ -607,19 +607,23 @@ async def blocked_ports(network: AgentNetwork) -> list[Finding]:
 
     Only a sample of a large mesh is tested, beginning with the members that this node has a problem with.
     """
+    records = {record.node_id: record for record in network.registry.records_up()}
     tls_offsets = {
         record.node_id: record.tls_port - record.introduction_port
-        for record in network.registry.records_up()
+        for record in records.values()
         if record.tls_port and network.config.tls
     }
     troubled = {problem.source for problem in network.problems()}
-    peers = [
-        node
-        for node in network.registry.nodes()
-        if node.status in UP and node.address and node.connection != "unix"
-        if not (node.is_self or node.is_client or node.relay)
-    ]
-    peers.sort(key=lambda node: (node.node_id not in troubled, bool(node.connection)))
+    peers = []
+    for node in network.registry.nodes():
+        record = records.get(node.node_id)
+        if record is None or node.is_self or node.is_client or node.connection == "unix":
+            continue
+        if node.relay:  # The route leads to the relay, so test the best address of the node itself.
+            peers += [replace(node, address=host, port=record.introduction_port) for host in record.hosts[:1]]
+        elif node.address:
+            peers.append(node)
+    peers.sort(key=lambda node: (node.node_id not in troubled, bool(node.relay), bool(node.connection)))
     found = await asyncio.gather(*(_blocked(node, tls_offsets.get(node.node_id)) for node in peers[:PROBED_AT_ONCE]))
     return [finding for finding in found if finding is not None]
 
@@ -630,11 +634,14 @@ async def _blocked(node: NodeInfo, tls_offset: int | None) -> Finding | None:
         purposes[node.port + tls_offset] = "TLS; messages use ZeroMQ instead"
     states = await asyncio.gather(*(_state(node.address, port, greets=False) for port in purposes))
     blocked = [f"{port} ({purposes[port]})" for port, state in zip(purposes, states, strict=True) if state != ANSWERS]
-    if not blocked or ANSWERS not in states:  # if no port is open, the node has just ended or lost its network
+    if not blocked or ANSWERS not in states:  # if no port is open, the node is behind a NAT, or has just gone
         return None
+    text = f"this machine cannot connect to TCP port {' or '.join(blocked)} of {node.node_id} at {node.address}"
+    if node.relay:
+        return Finding(True, f"{text}, so it uses the relay of {node.relay}")
     return Finding(
         False,
-        f"this machine cannot connect to TCP port {' or '.join(blocked)} of {node.node_id} at {node.address}",
+        text,
         "open these ports in the firewall of that machine, and forward them if it is behind a router or in a container",
     )
 

@@ -99,6 +99,18 @@ def test_the_doctor_names_the_ports_that_a_firewall_blocks(internet: Internet, t
     assert f"cannot connect to TCP port 7653 (groups){tls} of server at {machine.ipv4}" in report
 
 
+def test_the_doctor_names_a_blocked_port_that_a_relay_works_around(internet: Internet, tmp_path: Path) -> None:
+    machine = internet.machine()
+    server, laptop = Desk(internet.machine(), tmp_path / "server"), Desk(machine, tmp_path / "laptop")
+    internet.close_ports(machine, 7650)
+    with server.node("--name", "server") as first:
+        first.event("banner")
+        with laptop.node("--name", "laptop", "--join", server.run("zmesh", "invite")):
+            soon(lambda: any(node["relay"] for node in first.type("members")["nodes"]), lambda: first.events)
+            report = server.run("zmesh", "doctor")
+    assert f"TCP port 7650 (handshakes) of laptop at {machine.ipv4}, so it uses the relay of server" in report
+
+
 def test_the_two_machine_start_works_with_the_second_behind_a_router(internet: Internet, tmp_path: Path) -> None:
     server, laptop = Desk(internet.machine(), tmp_path / "server"), Desk(hidden(internet), tmp_path / "laptop")
     with server.node("--name", "server", "--agent", "hello") as first:
