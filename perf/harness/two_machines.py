@@ -228,7 +228,7 @@ async def _find(network: zmesh.AgentNetwork, name: str) -> Target:
         servers = network.registry.agents(ECHO, zmesh.NodeStatus.ACTIVE)
         for echo in sorted(servers, key=lambda each: each.node_id):
             sinks = network.registry.agents(SINK, node_id=echo.node_id)
-            if sinks and name in (echo.node_id, echo.node_id.partition("/")[0]):
+            if sinks and name in (echo.node_id, echo.node_id.partition("/")[0], echo.address):
                 return Target(agent, echo.node_id, sinks[0].agent_id, echo.agent_id)
         if time.monotonic() > deadline:
             break

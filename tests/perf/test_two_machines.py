@@ -46,11 +46,12 @@ def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
             name = server.stdout.readline().split()[-1]
             alpha = environment(tmp_path / "alpha", bootstrap=address)
             options = ["--peer", name, "--runs", "1", "--scale", "0.01", "--chart", "--json", str(tmp_path / "rows")]
-            for script, *more in (["throughput.py"], ["latency.py"], fan_out, fan_out):
+            for script, *more in (["throughput.py"], ["latency.py", "--peer", "127.0.0.1"], fan_out, fan_out):
                 command = [sys.executable, str(PERF / script), *options, *more]
                 output = subprocess.check_output(command, text=True, env=alpha, timeout=TIMEOUT_S)
                 assert f"to {name} at 127.0.0.1" in " ".join(output.split())
-                assert f"is better): {name}, " in output  # the title of a chart
+                peer = more[-1] if "--peer" in more else name
+                assert f"is better): {peer}, " in output  # the title of a chart
                 assert max(map(len, output.splitlines())) <= 100
                 rows += json.loads((tmp_path / "rows").read_text())
             server.send_signal(signal.SIGINT)
