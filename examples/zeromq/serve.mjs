@@ -14,6 +14,7 @@ const declaration = {
 
 const [READY, REQUEST, REPLY, DISCONNECT] = ["\x01", "\x02", "\x03", "\x05"];
 const ERROR = Buffer.from("\xffzmesh-error\xff", "latin1");
+if (!process.env.CURVE_SECRETKEY) throw new Error("set the variables that 'zmesh token NAME --curve' prints");
 const socket = new Dealer({
   curveServerKey: process.env.CURVE_SERVERKEY,
   curvePublicKey: process.env.CURVE_PUBLICKEY,

@@ -36,6 +36,9 @@ class ConnectionListener(Protocol):
     def admit(self, key: bytes, address: str) -> None:
         """Raise ``Refused`` to reject a public key, or another ``NetworkError`` to make its client retry."""
 
+    def handshake_failed(self) -> None:
+        """Report a client that does not use CURVE, or has a wrong server key. ZeroMQ does not give its address."""
+
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
         """Handle a message. Its connection may have ended since it was sent."""
 
@@ -125,7 +128,10 @@ class CurveRouter:
         # The methods of a socket are slow to look up, and the wrapper of ``send`` doubles its time.
         self._recv: Callable[..., Any] = self._socket.recv
         self._send: Callable[..., Any] = super(zmq.Socket, self._socket).send
-        self._monitor = SocketMonitor(self._context, self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        # A client without CURVE may notice the mismatch first. Then it only closes, and the failure has no detail.
+        failures = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+        events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | failures
+        self._monitor = SocketMonitor(self._context, self._socket, events)
         self.endpoint = self._bind(host, port)
         self.port = int(self.endpoint.rpartition(":")[2])
         listening_ports[self._context] = {self.port}
@@ -191,6 +197,9 @@ class CurveRouter:
 
     def _track(self) -> None:
         for event in self._monitor.events():
+            if event.is_handshake_failure:
+                self._listener.handshake_failed()
+                continue
             connection = self._descriptors.pop(event.value, None)
             if connection is not None:
                 connection.end()

@@ -268,6 +268,27 @@ async def test_revoking_a_key_ends_only_its_subscriptions_and_functions(front, c
 
 
 @with_frontend
+async def test_a_client_that_closes_during_the_handshake_is_logged(front, caplog):
+    _, writer = await asyncio.open_connection("127.0.0.1", int(front.endpoint.rpartition(":")[2]))
+    writer.close()
+    await writer.wait_closed()
+    await until(lambda: "failed the CURVE handshake" in caplog.text, "the failure is logged")
+
+
+@pytest.mark.parametrize("uses_curve", [False, True])
+@with_frontend
+async def test_a_failed_handshake_is_logged_once_and_hides_no_rejected_key(front, caplog, uses_curve):
+    public, secret = zmq.curve_keypair()
+    for _ in range(3):
+        front.program(front.keys() | {zmq.CURVE_SERVERKEY: public} if uses_curve else {zmq.LINGER: 0})
+    await until(lambda: "failed the CURVE handshake" in caplog.text, "the failure is logged")
+    front.program(front.keys() | {zmq.CURVE_PUBLICKEY: public, zmq.CURVE_SECRETKEY: secret})
+    await until(lambda: "rejected a ZeroMQ client" in caplog.text, "the key is rejected")
+    assert await front.program().ask("count", {"to": 1}) == "0"
+    assert caplog.text.count("failed the CURVE handshake") == 1
+
+
+@with_frontend
 async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_connection(front):
     program = front.program()
     await program.send(b"", b"hello")
@@ -287,6 +308,10 @@ async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_conn
         ([b"MDPC01", b"zmesh.publish", {"topic": "a"}], "give either 'value'"),
         ([b"MDPC01", b"zmesh.publish", b'{"value":' + b"[" * 100_000], "nested too deeply"),
         ([b"MDPC01", b"zmesh.publish", b"\x81\xa5top"], "truncated"),
+        ([b"MDPC01\0", b"count"], "'MDPC01' (6 bytes)"),
+        ([b"MDPC02", b"\x01", b"zmesh.subscribe", {"topic": ""}], "subscribe to '>'"),
+        ([b"MDPC01", b"count", {"to": 1, "padding": 2**63}], "count raised OverflowError"),
+        ([b"MDPW01", b"\x01", b"add", {"arguments": {"a": {"type": "number"}}}], "a property for each parameter"),
         ([b"MDPW01"], "not a command"),
         ([b"MDPW01", b"\x01"], "READY must be followed"),
         ([b"MDPW01", b"\x01", b"zmesh.get"], "reserved"),

@@ -55,6 +55,7 @@ def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
         node.event("zmq", endpoint=endpoint)
         lab = new_keys(tmp_path, *shlex.split(re.search(r"zmesh token (.*) > lab.env", GUIDE)[1]))
         admin = new_keys(tmp_path, "--curve")
+        assert "set the variables" in run("node", BUILT / "serve.mjs", endpoint)
         service = start("node", BUILT / "serve.mjs", endpoint, keys=lab)
         # The prefix keeps the test's reader from parsing the lines as a node's events.
         zig = start("sh", "-c", '"$@" | sed -u "s/^/> /"', "sh", BUILT / "subscribe", endpoint, "sensors.>", keys=admin)

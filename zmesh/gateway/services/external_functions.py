@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from zmesh.messaging.outbox import ReceivedMessage
 
 MAX_CONCURRENCY: Final = 1000  # The node keeps the arguments of each running call.
+OBJECT_KEYWORDS: Final = frozenset(
+    {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
+)
 
 # Sends a call's arguments to the client, and yields the result or the items. It calls its third argument once, when
 # the client no longer works on the call, to free the concurrency slot. Raises ``ClientError``, ``ExternalWorkerLost``.
@@ -168,8 +171,13 @@ def _converted(payload: bytes, validator: SchemaValidator, *, from_json: bool, t
 
 
 def _describe(name: str, declared: FunctionDeclaration) -> bytes:
-    if declared.arguments.get("type", "object") != "object":
-        raise UsageError(f"'arguments' of {name} must be the schema of an object, with a property for each parameter")
+    # JSON Schema ignores unknown keywords, so a plain map from parameters to types would validate nothing.
+    is_schema = not declared.arguments or not OBJECT_KEYWORDS.isdisjoint(declared.arguments)
+    if not is_schema or declared.arguments.get("type", "object") != "object":
+        raise UsageError(
+            f"'arguments' of {name} must be the schema of an object, with a property for each parameter, as in "
+            '{"type": "object", "properties": {"a": {"type": "number"}}}'
+        )
     fields = {
         "name": name,
         "description": declared.description,

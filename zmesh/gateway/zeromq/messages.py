@@ -22,7 +22,7 @@ FINAL: Final = b"\x03"
 ERROR: Final = b"\xffzmesh-error\xff"  # The socket patterns mark errors in the same way.
 MAX_ENVELOPE_FRAMES: Final = 8
 MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an envelope.
-USAGE: Final = "send the frames 'MDPC01', the service name, the arguments, and optionally the options"
+USAGE: Final = "send the frames 'MDPC01' (6 bytes), the service name, the arguments, and optionally the options"
 
 T = TypeVar("T")
 

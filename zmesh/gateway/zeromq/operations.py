@@ -22,6 +22,7 @@ from zmesh import (
     Choice,
     ConsistencyLevel,
     Encoding,
+    HandlerFailed,
     InvalidArguments,
     NetworkError,
     UnknownFunction,
@@ -185,6 +186,9 @@ class MajordomoOperations:
             if not request.options:  # This takes the fast path of requests.
                 return (await sender.request(to, payload)).payload
             return (await sender.request(to, payload, timeout_s=timeout_s, idempotent=options.idempotent)).payload
+        except HandlerFailed as error:
+            error.args = (f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
+            raise
         except NetworkError:
             with functions.suggesting_names(self._caller, to, timeout_s):
                 raise
@@ -210,6 +214,8 @@ class MajordomoOperations:
         return {"message_id": receipt.message_id}
 
     async def _subscribe(self, given: _Subscribe, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        if not given.topic:
+            raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
         self._caller.check(Act.SUBSCRIBE, given.topic)
         events = _EventBuffer()
         agent = await self._network.register_agent(handler=events.add, metadata={"token": self._caller.name})

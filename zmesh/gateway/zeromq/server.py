@@ -20,6 +20,7 @@ from zmesh.transport.curve_router import CurveConnection, CurveRouter
 logger = logging.getLogger("zmesh.gateway")
 
 WARNING_INTERVAL_S: Final = 10.0  # Anybody can try a key, so rejections must not flood the log.
+HANDSHAKE_WARNING_INTERVAL_S: Final = 300.0  # A TCP health check also fails the handshake.
 
 
 @contextlib.asynccontextmanager
@@ -50,7 +51,7 @@ class ZeromqFrontend:
         self.gateway = Gateway(network, limits)
         self._max_sessions = limits.open
         self._sessions: dict[CurveConnection, MajordomoSession] = {}
-        self._next_warning = 0.0
+        self._next_warnings: dict[str, float] = {}
 
     def admit(self, key: bytes, address: str) -> None:
         try:
@@ -58,12 +59,22 @@ class ZeromqFrontend:
             if len(self._sessions) >= self._max_sessions:
                 raise Overloaded(f"the gateway is at its limit of {self._max_sessions} connections", 503)
         except NetworkError as error:
-            # ZeroMQ does not tell the client's program, which only sees a timeout.
-            now = asyncio.get_running_loop().time()
-            if now >= self._next_warning:
-                self._next_warning = now + WARNING_INTERVAL_S
-                logger.warning("rejected a ZeroMQ client at %s: %s", address, error)
+            self._warn(WARNING_INTERVAL_S, "rejected a ZeroMQ client at %s: %s", address, error)
             raise
+
+    def handshake_failed(self) -> None:
+        self._warn(
+            HANDSHAKE_WARNING_INTERVAL_S,
+            "a connection to the ZeroMQ frontend failed the CURVE handshake: a client needs a REQ or DEALER socket, "
+            "with all three keys that 'zmesh token NAME --curve' prints on this machine",
+        )
+
+    def _warn(self, interval_s: float, template: str, *arguments: object) -> None:
+        """Log why a client cannot connect, because its own program only sees a timeout."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._next_warnings.get(template, 0.0):
+            self._next_warnings[template] = now + interval_s
+            logger.warning(template, *arguments)
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
         session = self._sessions.get(connection)
