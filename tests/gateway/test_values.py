@@ -203,6 +203,26 @@ async def test_values_return_unchanged_from_javascript(tmp_path):
         assert await running == [50, *(as_result(*each) for each in VALUES)]
 
 
+@pytest.mark.system
+@in_loop
+async def test_maps_and_sets_from_javascript_keep_their_contents(tmp_path):
+    def total(groups: dict[str, set[int]]) -> int:
+        return sum(map(sum, groups.values()))
+
+    async with gateway(tmp_path) as (network, http), http.get("/health") as response:
+        await network.serve(total)
+        program = f"""
+            import {{ connect }} from {json.dumps(str(LIBRARY))};
+            const mesh = await connect({{ url: "{response.url.origin()}", token: "{new_token(network)}" }});
+            const groups = new Map([["a", new Set([1, 2])]]);
+            await mesh.put("groups", groups);
+            console.log((await mesh.request("total", {{ groups }})).text);
+            mesh.close();
+        """
+        assert await node(program) == 3
+        assert await network.state.key("groups", dict[str, set[int]]).get() == {"a": {1, 2}}
+
+
 @pytest.mark.parametrize(
     ("payload", "kind", "value"),
     [

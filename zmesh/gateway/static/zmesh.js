@@ -91,7 +91,13 @@ function contentOf(value) {
   if (ArrayBuffer.isView(value)) {
     return { data: toBase64(new Uint8Array(value.buffer, value.byteOffset, value.byteLength)) };
   }
-  return { text: JSON.stringify(value) };
+  return { text: JSON.stringify(value, (_, part) => plainCollection(part)) };
+}
+
+/** `JSON.stringify` alone would write every `Map` and `Set` as an empty object. */
+function plainCollection(part) {
+  if (part instanceof Map) return Object.fromEntries(part);
+  return part instanceof Set ? Array.from(part) : part;
 }
 
 /** Like `contentOf`, for a message. The gateway would take a string such as "42" for the JSON of a number. */
@@ -104,8 +110,7 @@ function messageOf(value) {
 function jsonOf(value) {
   return JSON.stringify(value ?? null, function (key, part) {
     if (this[key] instanceof Uint8Array) return toBase64(this[key]);
-    if (part instanceof Map) return Object.fromEntries(part);
-    return ArrayBuffer.isView(part) || part instanceof Set ? Array.from(part) : part;
+    return ArrayBuffer.isView(part) ? Array.from(part) : plainCollection(part);
   });
 }
 
