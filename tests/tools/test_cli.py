@@ -130,7 +130,7 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("admit 123456", b"only available at the prompt of 'zmesh-node'"),
         ("send echo --durabel", b"unknown argument '--durabel'; did you mean '--durable'?"),
         ("request echo hello world", b"unknown argument 'world'; quote arguments that contain spaces"),
-        ("listen lab", b"options are --group, --last-values, "),
+        ("listen lab hall", b"options are --group, --last-values, "),
         ("send caf\udce9 hi", b"is not valid UTF-8"),
         ("state get caf\udce9", b"is not valid UTF-8"),
         ("members --bootstrap tcp://desk:70000", b"the port must be at most 65532"),

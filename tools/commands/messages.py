@@ -288,6 +288,7 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
 @network_command(
     "listen",
     "print broadcasts and messages until interrupted; skips messages rather than slow a publisher",
+    Argument("pattern", "a topic to subscribe to, as with --group", "TOPIC", options={"nargs": "?", "default": ""}),
     Argument(
         "--group",
         "also subscribe to this group (topic); may be repeated; 'sensors.>' matches all groups under sensors",
@@ -317,10 +318,12 @@ async def listen(
     count: int | None,
     newest: bool = False,
     lossless: bool = False,
+    pattern: str = "",
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
     from zmesh.gateway.services.topics import observing  # It imports the node.
 
+    group = [pattern, *group] if pattern and pattern not in group else group
     _show_hints(context, group)
     async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
         items: AsyncIterator[AgentMessage | MissedMessages] = agent

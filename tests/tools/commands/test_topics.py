@@ -70,7 +70,7 @@ def test_a_value_that_cannot_be_printed_keeps_its_payload(payload):
 
 def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
     packed = {"group": "lab.b", "payload": "y0A1gAAAAAAA", "encoding": "base64", "format": "packed"}
-    words = command("zmesh", "listen", "--group", "lab.*", "--group", "lab/#", "--json", "--count", "8")
+    words = command("zmesh", "listen", "lab.*", "--group", "lab/#", "--json", "--count", "8")
     with Program(words, home=home) as listener:
         listener.event("listening")
         output_of(home, "publish", "lab.a", "--key", "k", "7", "--priority", "low")
