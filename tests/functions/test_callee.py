@@ -44,6 +44,12 @@ def test_only_a_function_or_a_name_can_be_called(target):
         Callee.of(target)
 
 
+@pytest.mark.parametrize(("target", "remedy"), [(Shop, "as in Shop.METHOD"), (Shop.items, "@zmesh.function on each")])
+def test_a_mistaken_actor_call_names_the_remedy(target, remedy):
+    with pytest.raises(zmesh.UsageError, match=remedy):
+        Callee.of(target, key="alice")
+
+
 def test_arguments_by_position_get_the_names_of_the_parameters():
     packed = Callee.of("price").pack(("tea", 2), {"note": ""}, ["item", "count", "note"])
     assert zmesh.unpack(packed) == {"item": "tea", "count": 2, "note": ""}

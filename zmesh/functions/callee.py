@@ -91,11 +91,15 @@ class Callee(NamedTuple):
         if isinstance(target, str) and target:
             return cls(str(target), key=key)
         if not callable(target) or isinstance(target, type):
-            raise UsageError(f"remote() takes a function or its name, not {target!r:.100}")
+            hint = f": pass one of its methods, as in {target.__name__}.METHOD" if isinstance(target, type) else ""
+            raise UsageError(f"remote() takes a function or its name, not {target!r:.100}{hint}")
         marks = function_options_of(target) or FunctionOptions()
         signature = _signature_of(target, marks.name)
         if key is not None and not marks.actor:
-            raise UsageError(f"{signature.name} is not a method of an actor, so remote() takes no key= for it")
+            raise UsageError(
+                f"{signature.name} is not a method of an actor, so remote() takes no key= for it. An actor needs "
+                "@zmesh.actor on its class, and @zmesh.function on each method"
+            )
         return cls(signature.name, signature, marks, signature.is_stream, signature.read_result, key)
 
     def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
