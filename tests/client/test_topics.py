@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import numpy as np
@@ -155,6 +156,20 @@ def test_subscription_resumes_after_each_restart_and_reports_the_gap(api, node):
             assert events.receive(PATIENCE_S) == zmesh.Event("level", level, retained=True, after_gap=True)
             topic.publish(0)
             assert events.receive(PATIENCE_S) == zmesh.Event("level", 0)
+
+
+@attached
+def test_subscription_moves_to_a_node_that_starts_later_and_gets_durable_events(api, node, caplog):
+    node.stop_accepting()
+    with api.topic("orders", int).subscribe() as events, ThreadPoolExecutor(1) as reader:
+        with pytest.raises(zmesh.RequestTimeout):
+            events.receive(0.01)
+        node.accept()
+        event = reader.submit(events.receive, PATIENCE_S)
+        node.until(lambda: "has resumed" in caplog.text, "the subscription has moved")
+        node.until(lambda: len(node.network.registry.nodes(zmesh.NodeStatus.ACTIVE)) == 1, "its own node has left")
+        api.topic("orders", int).publish(1, durable=True)
+        assert (event.result().value, event.result().after_gap) == (1, True)
 
 
 @pytest.mark.parametrize("api_kind", ["blocking"])

@@ -364,6 +364,10 @@ class Dispatcher:
         self._streams.add(stream)
         return stream
 
+    async def try_attach(self, request: Request) -> bool:
+        limits = TimeLimits.of(request, self.config.request_timeout_s)
+        return isinstance(await self._channel_for(request, limits), AttachedChannel)
+
     async def close(self) -> None:
         self.is_closed = True
         self.channel = None

@@ -43,6 +43,9 @@ class RequestSender(Protocol):
     def open(self, request: Request) -> ReplyStream:
         """Start a request that is answered with items. Only its first item shows that the node has received it."""
 
+    async def try_attach(self, request: Request) -> bool:
+        """Return whether the request would now go to the machine's node, and not to the client's own node."""
+
 
 class BlockingSender:
     """The ``RequestSender`` of a ``BlockingClient``. Its coroutines never suspend, and any thread may use it."""
@@ -55,6 +58,11 @@ class BlockingSender:
 
     def open(self, request: Request) -> ReplyStream:
         return BlockingReplyStream(self._client, request)
+
+    async def try_attach(self, request: Request) -> bool:
+        session = self._client._session_for(request, self._client._limits_of(request), None)
+        session.close()
+        return session.is_attached
 
 
 class BlockingReplyStream:

@@ -80,6 +80,8 @@ class EventBatch(Struct, omit_defaults=True):
     """The node has subscribed. A second such batch means that the client has subscribed again, on another node."""
     missed: int = 0
     """How many events were dropped just before this batch."""
+    is_on_own_node: bool = False
+    """The first batch has this if it comes from the client's own node, so the field is never sent over a socket."""
 
 
 # So many empty batches follow a durable event. Taking the first one acknowledges the event, and the second one confirms

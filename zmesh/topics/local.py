@@ -87,7 +87,7 @@ class LocalTopics:
             agent.on_missed(reader.record_gap)
             node.agent_manager.groups.never_stall_for(agent.agent_id)
             await join(node, agent, options)
-            yield EventBatch(is_first=True)
+            yield EventBatch(is_first=True, is_on_own_node=node.config.client)
             while True:
                 if is_on_demand:
                     yield EventBatch()

@@ -49,7 +49,7 @@ class Event(Struct, Generic[T], frozen=True):
     durable_id: str = ""
     """The id of a durable event, which is the same in each redelivery. It is empty for other events."""
     after_gap: bool = False
-    """Whether events before this one may be missing, because the subscriber was too slow or its node restarted."""
+    """Whether events before this one may be missing, because of slow reading, a network outage or a restart."""
 
 
 @exported_from("zmesh")
@@ -182,7 +182,7 @@ class Subscription(Generic[T]):
 
     def __init__(self, backend: TopicBackend, options: SubscribeOptions, reader: Reader) -> None:
         self.missed = 0
-        """How many events were dropped because this subscriber was too slow. Losses in a restart cannot be counted."""
+        """How many events were dropped while this subscriber was slow or cut off, not counting losses in a restart."""
         self.undecodable = 0
         """How many events were skipped because they did not have the topic's type."""
         self._backend = backend
@@ -314,11 +314,14 @@ class Subscription(Generic[T]):
             self._starts += 1
             if self._starts > 1:
                 self._has_gap = True
-                self._warn("has resumed after losing its node: events published meanwhile may be missing")
+                self._warn("has resumed after its node restarted or changed: events published meanwhile may be missing")
         if batch.missed:
             self.missed += batch.missed
             self._has_gap = True
-            self._warn(f"has missed {batch.missed:,} events: read it faster, or subscribe with newest=True")
+            self._warn(
+                f"has missed {batch.missed:,} events, because it was read too slowly or the network was interrupted: "
+                "subscribe with newest=True to skip old events, or publish with durable=True to keep them all"
+            )
 
     def _warn(self, text: str) -> None:
         import logging  # Clients start faster without it.

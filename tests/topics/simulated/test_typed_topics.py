@@ -41,7 +41,7 @@ async def test_mqtt_filter_stays_an_ordinary_group_name_with_a_warning(mesh, cap
 
 @pytest.mark.parametrize("is_local", [True, False])
 @simulated
-async def test_stalled_subscriber_is_dropped_and_told_where(mesh, is_local):
+async def test_stalled_subscriber_is_dropped_and_told_where(mesh, is_local, caplog):
     a, b = await mesh.pair(window_bytes=64 * 1024)
     topic = a.topic("data", tuple[int, bytes])
     async with (a if is_local else b).topic("data", tuple[int, bytes]).subscribe() as events:
@@ -61,6 +61,7 @@ async def test_stalled_subscriber_is_dropped_and_told_where(mesh, is_local):
             numbers.append(event.value[0])
         await publishing
         assert events.missed == 221 - len(numbers) > 100
+        assert "read too slowly or the network was interrupted" in caplog.text
 
 
 @simulated

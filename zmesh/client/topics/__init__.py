@@ -4,4 +4,5 @@
 - ``blocking``: ``BlockingTopic``, ``BlockingSubscription`` and their backend.
 - ``asynchronous``: the backend of an ``AsyncClient``.
 - ``rendezvous``: how clients with their own nodes find each other on one machine.
+- ``subscribing``: moves a subscription to a zmesh-node that has started.
 """

@@ -10,6 +10,7 @@ from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
 from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
+from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
 from zmesh.topics.reader import AsyncBatchStream
@@ -37,8 +38,11 @@ class AsyncClientTopics(ClientPublisher):
         self._burst_client = None
         await self.flush_all()
 
-    def subscribe(self, options: SubscribeOptions) -> AsyncBatchStream:
-        return AsyncBatchStream(self._batches(subscribe_request(options)))
+    def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
+        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach)
+
+    def _open_stream(self, request: Request) -> AsyncBatchStream:
+        return AsyncBatchStream(self._batches(request))
 
     async def _batches(self, request: Request) -> AsyncGenerator[EventBatch]:
         async with aclosing(self._dispatcher.items(request)) as items:

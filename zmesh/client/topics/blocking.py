@@ -9,7 +9,8 @@ from typing import Any, Generic, Self, TypeVar
 from zmesh.base.public import exported_from
 from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
 from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
-from zmesh.node.clients.messages import decode
+from zmesh.client.topics.subscribing import ReattachingStream
+from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
 from zmesh.topics.topic import Event, Subscription, Topic
 
@@ -110,7 +111,7 @@ class BlockingSubscription(Generic[T]):
 
     @property
     def missed(self) -> int:
-        """How many events were dropped because this subscriber was too slow. Losses in a restart cannot be counted."""
+        """How many events were dropped while this subscriber was slow or cut off, not counting losses in a restart."""
         return self._subscription.missed
 
     @property
@@ -170,8 +171,11 @@ class BlockingClientTopics(ClientPublisher):
     async def _wait(self, burst: Burst) -> Exception | None:
         return burst.done.result()
 
-    def subscribe(self, options: SubscribeOptions) -> BlockingBatchStream:
-        return BlockingBatchStream(self._sender.open(subscribe_request(options)))
+    def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
+        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach)
+
+    def _open_stream(self, request: Request) -> BlockingBatchStream:
+        return BlockingBatchStream(self._sender.open(request))
 
 
 class BlockingBatchStream:

@@ -1,0 +1,71 @@
+"""``ReattachingStream``: moves a subscription from the client's own node to the machine's node, once that runs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+from zmesh.client.attachment import LOOK_INTERVAL_S
+from zmesh.node.clients.messages import Request
+from zmesh.topics.backend import BatchStream, EventBatch
+
+# A subscription moves only after this long without an event, so that it leaves no backlog behind.
+IDLE_S: Final = 0.01
+
+
+class ReattachingStream:
+    """The ``BatchStream`` of a client.
+
+    A client's own node has no journal, so a subscription that stayed there would never get a durable event. A client
+    looks for the machine's node only when it makes a request, and a program that only subscribes makes no more.
+    """
+
+    def __init__(
+        self,
+        request: Request,
+        open_stream: Callable[[Request], BatchStream],
+        try_attach: Callable[[Request], Awaitable[bool]],
+    ) -> None:
+        self._request = request
+        self._open_stream = open_stream
+        self._try_attach = try_attach
+        self._stream = open_stream(request)
+        self._next_look = inf
+        self._is_closed = False
+
+    def clock(self) -> float:
+        return self._stream.clock()
+
+    async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        deadline = inf if timeout_s is None else self.clock() + timeout_s
+        while True:
+            now = self.clock()
+            until = min(deadline, max(self._next_look, now + IDLE_S))
+            try:
+                batch = await self._stream.receive(None if until == inf else max(0.0, until - now))
+            except TimeoutError:
+                if until >= self._next_look:
+                    await self._move_if_possible()
+                if until == deadline:
+                    raise
+            else:
+                if batch is not None and batch.is_on_own_node:
+                    self._next_look = self.clock() + LOOK_INTERVAL_S
+                return batch
+
+    async def _move_if_possible(self) -> None:
+        if not await self._try_attach(self._request):
+            self._next_look = self.clock() + LOOK_INTERVAL_S
+            return
+        previous = self._stream
+        self._stream = self._open_stream(self._request)
+        self._next_look = inf
+        await previous.aclose()
+        # Another thread or task may have closed the subscription meanwhile.
+        if self._is_closed:
+            await self.aclose()
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        await self._stream.aclose()
