@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-import time
 from collections.abc import Callable
 from math import inf
-from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from zmesh.base.limits import FRAME_BYTES
-from zmesh.base.process.loop import LoopThread
+from zmesh.base.process.loop import LoopThread, ThreadTimer
 from zmesh.messaging.groups.publisher import PAUSE_TICKS, Publisher
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
@@ -60,10 +57,8 @@ class SendPacer:
         self._held_since = inf  # The loop has not run since a flush at this time.
         self._pause_s = 0.0  # This much time passed before the current send.
         self._connect_by = -inf
-        self._timer: threading.Thread | None = None
-        self._timer_requests: SimpleQueue[bool] = SimpleQueue()  # True starts a batching period; False ends the thread.
-        self._is_closed = False
-        runtime.on_close.append(self._close)
+        self._timer = ThreadTimer(self._end_batching, "zmesh-pacer")
+        runtime.on_close.append(self._timer.close)
 
     def take_token(self) -> bool:
         """Return whether the next message must be flushed. Raises ``UsageError`` in the wrong thread."""
@@ -121,26 +116,13 @@ class SendPacer:
 
     def _start_batching(self) -> bool:
         """Return False if there can be no thread to end the period."""
-        if self._timer is None and not self._is_closed:
-            timer = threading.Thread(target=self._end_periods, name="zmesh-pacer", daemon=True)
-            try:
-                timer.start()
-            except RuntimeError:
-                return False
-            self._timer = timer
+        if not self._timer.prepare():
+            return False
         self._tokens = 1.0  # The first send after the period flushes what is left of the batch.
         self.batching_thread = self._thread.ident
-        self._timer_requests.put(True)
+        self._timer.start(BATCHING_S)
         return True
 
-    def _end_periods(self) -> None:
-        while self._timer_requests.get():
-            time.sleep(BATCHING_S)
-            self._active_at = self._clock()
-            self.batching_thread = 0
-
-    def _close(self) -> None:
-        self._is_closed = True
-        if self._timer is not None:
-            self._timer_requests.put(False)
-            self._timer.join()
+    def _end_batching(self) -> None:
+        self._active_at = self._clock()
+        self.batching_thread = 0

@@ -8,9 +8,11 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import ExitStack
 from contextvars import ContextVar
+from queue import SimpleQueue
 from typing import Any, ClassVar, TypeVar
 
 from zmesh.base.process.forks import handled_signals
@@ -243,3 +245,39 @@ async def wait_for_callback(ask: Callable[[Callable[[T | None, Exception | None]
 
     ask(done)
     return await future
+
+
+class ThreadTimer:
+    """A timer that fires even while the event loop is blocked. It calls ``expired`` on its own thread."""
+
+    def __init__(self, expired: Callable[[], None], name: str) -> None:
+        self._expired = expired
+        self._name = name
+        self._thread: threading.Thread | None = None
+        self._delays: SimpleQueue[float | None] = SimpleQueue()  # None ends the thread.
+        self._is_closed = False
+
+    def prepare(self) -> bool:
+        """Create the thread, which ``start`` needs. Returns False if the system refuses."""
+        if self._thread is None and not self._is_closed:
+            thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:
+                return False
+            self._thread = thread
+        return True
+
+    def start(self, delay_s: float) -> None:
+        self._delays.put(delay_s)
+
+    def _run(self) -> None:
+        while (delay_s := self._delays.get()) is not None:
+            time.sleep(delay_s)
+            self._expired()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._thread is not None:
+            self._delays.put(None)
+            self._thread.join()
