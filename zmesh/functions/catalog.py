@@ -242,7 +242,7 @@ class Catalog:
         if await self.describe(name) and not self._durable_workers(name):
             raise UsageError(
                 f"cannot spawn {name} as a job, because it is not durable: decorate it with "
-                "@zmesh.function(durable=True) on the worker"
+                "@zmesh.function(durable=True) on the worker, or call it from a durable function"
             )
         return await self._ask_about_job(name, DESCRIBE + (arguments or b"{}")) is not None
 

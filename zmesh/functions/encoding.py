@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ARGUMENTS_MODULE",
     "MISSING",
+    "PACKED_MARK",
     "UNKNOWN",
     "UNREADABLE",
     "UNWRITABLE",
@@ -61,6 +62,9 @@ T = TypeVar("T")
 
 EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
+# Marks a stored value as packed, because shared state has no label for its encoding.
+# This is the start of a MessagePack map that only wraps a value, so ``zmesh.unpack`` reads marked values too.
+PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors

@@ -8,18 +8,15 @@ Clients import this module, so it must import neither asyncio nor a node.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
+from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
 from zmesh.functions.values import checks, graph, wire
 from zmesh.state.api.codec import UNTYPED, ValueCodec, decode_value, encode_value
 from zmesh.state.protocol.kv_store import VALUE_BYTES
-
-# This is the start of a MessagePack map that only wraps a value, so ``zmesh.unpack`` reads marked values too.
-PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 
 def codec_for(key: str, kind: object) -> ValueCodec:

@@ -13,6 +13,7 @@ import zmesh
 from tests.functions.actors.test_calls import Log
 from tests.support.meshes import simulated
 from zmesh.functions.actors.state import Draft, StateCodec
+from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.steps import Step
 
 pytestmark = pytest.mark.computes
@@ -150,3 +151,13 @@ def test_added_field_is_part_of_a_result():
     cart = StateCodec(Cart).decode(zmesh.pack({"items": [{"name": "tea"}]}))
     assert zmesh.unpack(zmesh.pack(cart.items, list[Item])) == [{"name": "tea", "count": 1}]
     assert vars(StateCodec(Item).decode(zmesh.pack({"name": "tea"}))) == {"name": "tea", "count": 1}
+
+
+@simulated
+async def test_state_is_a_typed_strong_key(mesh):
+    hub = await mesh.node("hub")
+    await hub.serve(Log)
+    await hub.state.strong("Log/k", Log).put(Log(["edited"]))
+    assert await hub.remote(Log.add, key="k")("line") == 2
+    assert await hub.state.strong("Log/k", Log).get() == Log(["edited", "line"])
+    assert (await hub.state.strong("Log/k").get()).startswith(PACKED_MARK), "commands show it as JSON"

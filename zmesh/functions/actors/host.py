@@ -38,6 +38,7 @@ from zmesh.functions.actors.state import ActorState, Draft, StateCodec
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
+from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.middleware import MiddlewareChain
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
@@ -297,7 +298,7 @@ class ActorHost:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time")
         data = b"" if call.deletes_state else draft.encode()
         if data != stored:
-            self._check_size(call, len(data))
+            self._check_size(call, len(PACKED_MARK) + len(data))
             # The turn lasts until the write has ended, even if the caller gives up meanwhile.
             error = await finished(self._save(call, state, data))
             if error is not None:

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import DecodeError, Raw, msgpack
 
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import UNREADABLE, Mismatch, reader_of
+from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
 from zmesh.functions.values.checks import set_class_defaults
 from zmesh.functions.values.graph import CLASS_DEFAULTS, Record
 from zmesh.state.api.strong_keys import StrongValue
@@ -64,7 +64,7 @@ class StateCodec:
         except UNREADABLE:
             pass
         try:
-            return self._reader.read(data)
+            return self._reader.read(data, as_json=is_json(data))  # An operator may have written JSON.
         except Mismatch as error:
             raise TypeError(f"the state of {self._name} does not match the types of its fields: {error}") from None
 
@@ -159,7 +159,7 @@ class ActorState:
             if self.cached is None:
                 item = await self._value.item()
                 self._revision = 0 if item is None else item.mod_revision
-                self.cached = b"" if item is None else item.value
+                self.cached = b"" if item is None else item.value.removeprefix(PACKED_MARK)
             return self.cached
 
     async def save(self, store: StrongStore, data: bytes) -> None:
@@ -170,7 +170,7 @@ class ActorState:
         """
         key = self._value.key
         is_current = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, self._revision)
-        operation = Put(key, data) if data else Delete(key)
+        operation = Put(key, PACKED_MARK + data) if data else Delete(key)
         try:
             done = await change(store, (is_current,), (operation,), TIMEOUT_S, self._value.fence)
         except BaseException:
