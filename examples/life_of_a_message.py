@@ -54,6 +54,7 @@ async def main() -> None:
             await lamp.register_agent(SLOW, handler=slow, mailbox_limit=10, overflow=zmesh.Overflow.FAIL)
             sender = await desk.register_agent(SENDER)
             await desk.registry.wait_for_agent(SLOW)
+            await (await sender.send(SLOW, b"")).handled()  # The first message also opens the connection.
 
             await follow(await sender.send(SLOW, b"hello"), "hello")
             await follow(await sender.send(SLOW, b"nonsense"), "nonsense")

@@ -139,6 +139,7 @@ class Bench:
         )
         sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
         requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
+        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)  # as in a tight loop
         messenger = cast("Any", SimpleNamespace(durable=None, **sending, **requesting))
         mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)
         self.agent = Agent(messenger, mailbox, (), {})

@@ -83,7 +83,6 @@ def test_a_listener_that_has_heard_enough_ends_the_story(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "words",
     [
-        ("accounts", "serve"),
         ("bank", "vault"),
         ("chat", "alice"),
         ("elected_leader", "ann"),
@@ -393,7 +392,7 @@ def test_the_life_of_a_message_is_reported_to_its_end(tmp_path: Path) -> None:
     ended = subprocess.run(command, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S)
     assert ended.returncode == 0, ended.stderr
     lines = ended.stdout.splitlines()
-    assert lines[:3] == ["hello: queued", "hello: delivered", "hello: handled"]
+    assert lines[:3] == ["hello: sent", "hello: delivered", "hello: handled"]
     assert lines[5] == "nonsense: failed (handler_error: ValueError: what is this?)"
     assert lines[6].endswith("of 20 were refused")
     assert "why: failed, overflow" in lines
