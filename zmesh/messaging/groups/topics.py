@@ -142,20 +142,23 @@ class TopicFlusher:
 
     def send_now(self) -> None:
         """Send the new messages to other nodes. Agents of this node still get them in the next tick."""
-        for topic in self._due:
-            if topic.pending_bytes:
-                topic.flush()
+        for topic in self._send_together([topic for topic in self._due if topic.pending_bytes]):
+            topic.flush()
 
     def _flush(self) -> None:
         due = list(self._due)
         self._due = {}
+        for topic in self._send_together(due):
+            topic.end_tick()
+
+    def _send_together(self, due: list[PublishedTopic]) -> list[PublishedTopic]:
+        """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
         if len(due) >= MANY_TOPICS:
             batch = FlushBatch(self._runtime, self._links)
             due = [topic for topic in due if not topic.flush_into(batch)]
             batch.send()
             self._runtime.timers.wake()
-        for topic in due:
-            topic.end_tick()
+        return due
 
 
 class TopicParts(Struct, frozen=True):
