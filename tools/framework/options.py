@@ -84,6 +84,8 @@ class NodeSettings(CommonSettings):
     workers: int | None = None
     reload: bool = False
     grace_period_s: float | None = None
+    hang_timeout_s: float | None = None
+    worker_memory_limit: int | None = None
     log_level: str = ""  # by default, the node's own events have another level than the rest: see ``NodeLog``
     http: str | None = None
     http_certificate: str | None = None
@@ -107,6 +109,7 @@ class NodeSettings(CommonSettings):
         # zero-argument super() does not work in a dataclass with slots before Python 3.14
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
         own["grace_period_s"] = self.grace_period_s
+        own["hang_timeout_s"] = self.hang_timeout_s
         return CommonSettings.network_config(self).with_changes(
             node_id=self.name,
             listen=self.listen,

@@ -136,6 +136,8 @@ class NetworkConfig:
     relay: bool = _unless_set(True)  # relay encrypted traffic for nodes that are not directly reachable (NAT)
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
     grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
+    # For how long the event loop may be blocked, before ``zmesh-node`` treats its code as hung. 0 means no limit.
+    hang_timeout_s: float = _unless_set(25.0)
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
@@ -228,7 +230,8 @@ def _unpickle(config: NetworkConfig, state: list[object]) -> None:
     """A pickle has the values without their names, and fewer of them if an earlier release wrote it."""
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
-    layouts = {len(names): names for names in (*released, list(values))}
+    version_0_5 = [name for name in values if name != "hang_timeout_s"]
+    layouts = {len(names): names for names in (*released, version_0_5, list(values))}
     names = layouts[len(state)]
     for name, value in (values | dict(zip(names, state, strict=True))).items():
         object.__setattr__(config, name, value)
@@ -731,7 +734,8 @@ class ValueKind(enum.Enum):
     SWITCH = "true or false"
     SECONDS = "a positive number of seconds"
     COUNT = "a positive integer"
-    SIZE = "a whole number of bytes"
+    SIZE = "a whole number of bytes, or a size such as 500MB or 2GiB"
+    LIMIT_SECONDS = "a positive number of seconds, or 0 for no limit"
 
 
 Value = str | Path | bool | int | float | tuple[str, ...]
@@ -847,11 +851,21 @@ def _size(value: Any) -> int:
     return number
 
 
+def _size_with_unit(value: Any) -> int:
+    """MB is decimal and MiB is binary. M alone is binary too, as it is for Docker and systemd."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([kmgt])(i?b?)", str(value).lower())
+    if match is None:
+        return _size(value)
+    base = 1000 if match[3] == "b" else 1024
+    return int(float(match[1]) * base ** " kmgt".index(match[2]))
+
+
 _NUMBERS: Mapping[ValueKind, Callable[[object], Value]] = {
     ValueKind.SWITCH: lambda value: SWITCH_WORDS[str(value).strip().lower()],
     ValueKind.SECONDS: positive,
     ValueKind.COUNT: count,
-    ValueKind.SIZE: _size,
+    ValueKind.SIZE: _size_with_unit,
+    ValueKind.LIMIT_SECONDS: lambda value: 0.0 if str(value) in ("0", "0.0") else positive(value),
 }
 _TYPE_NAMES: Mapping[type, str] = {
     bool: "true or false",
@@ -1061,6 +1075,13 @@ _NODE_ONLY = (
         ValueKind.SECONDS,
         metavar="SECONDS",
     ),
+    Setting(
+        "hang_timeout_s",
+        "interrupt code that blocks the event loop for this long, and replace its worker; 0 means never (default: 25)",
+        ValueKind.LIMIT_SECONDS,
+        metavar="SECONDS",
+    ),
+    Setting("worker_memory_limit", "replace a worker that uses more memory, such as 2GiB", ValueKind.SIZE, "SIZE"),
     Setting(
         "durable_limit_bytes",
         "maximum bytes of outgoing durable messages stored on this node (default: 1 GiB)",
