@@ -17,6 +17,7 @@ import zmq
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.forks import listening_ports
 from zmesh.base.process.port_conflicts import has_hidden_conflict
+from zmesh.base.process.portability import tcp_counters
 from zmesh.errors import AddressInUse, NetworkError, Refused
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.transport import zeromq
@@ -28,6 +29,10 @@ MESSAGES_PER_TICK: Final = 512  # After these, the event loop runs its other cal
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
 LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
 SEND_RETRIES: Final = Backoff(0.001, 0.1)  # A ROUTER cannot report which of its connections has room again.
+# Unfinished messages are measured at this interval, which grows with the connections so that it takes little CPU time.
+SIZE_CHECK_S: Final = 0.25
+SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
+HEARTBEAT_BYTES: Final = 1024  # This much between two checks may be ZeroMQ's own heartbeats, which are never delivered.
 
 
 class ConnectionListener(Protocol):
@@ -38,6 +43,9 @@ class ConnectionListener(Protocol):
 
     def handshake_failed(self) -> None:
         """Report a client that does not use CURVE, or has a wrong server key. ZeroMQ does not give its address."""
+
+    def message_too_long(self, address: str) -> None:
+        """Report a client that was disconnected because its unfinished message exceeded ``MAX_FRAME_BYTES``."""
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
         """Handle a message. Its connection may have ended since it was sent."""
@@ -57,6 +65,7 @@ class CurveConnection:
         self.address = str(first.get("Peer-Address"))
         self.is_open = True
         self.was_cut = False
+        self.descriptor = int(first.get(zmq.SRCFD))
         self._router = router
         self._routing_id = routing_id
         self._accepted = AcceptedConnection.of(first, router.port)
@@ -114,6 +123,9 @@ class CurveRouter:
         self._connections: dict[str, CurveConnection] = {}
         # The descriptors of open TCP connections, with None until their first message.
         self._descriptors: dict[int, CurveConnection | None] = {}
+        # By descriptor: the number of received bytes at which the connection's unfinished message began.
+        self._message_starts: dict[int, int] = {}
+        self._size_check: asyncio.Handle | None = None
         self._ended: list[CurveConnection] = []
         self._next_read: asyncio.Handle | None = None
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -164,8 +176,9 @@ class CurveRouter:
         self._release_ended()
         for socket in self._readers:
             self._loop.remove_reader(socket.fileno())
-        if self._next_read is not None:
-            self._next_read.cancel()
+        for handle in (self._next_read, self._size_check):
+            if handle is not None:
+                handle.cancel()
         self._monitor.close()
         self._context.destroy(LINGER_MS)
 
@@ -200,11 +213,42 @@ class CurveRouter:
             if event.is_handshake_failure:
                 self._listener.handshake_failed()
                 continue
+            self._message_starts.pop(event.value, None)
             connection = self._descriptors.pop(event.value, None)
             if connection is not None:
                 connection.end()
             if event.event == zmq.EVENT_ACCEPTED:
                 self._descriptors[event.value] = None
+        if self._descriptors and self._size_check is None:
+            interval_s = SIZE_CHECK_S + SIZE_CHECK_S_PER_CONNECTION * len(self._descriptors)
+            self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
+
+    def _read_and_check_sizes(self) -> None:
+        """Finished messages that have arrived while the event loop was blocked must not count as one unfinished one."""
+        self._read_soon()
+        self._size_check = self._loop.call_soon(self._check_sizes)
+
+    def _check_sizes(self) -> None:
+        """Disconnect the clients that never finish a message.
+
+        ZeroMQ buffers the frames of a multipart message without a limit, and reveals nothing before the last one. Only
+        the kernel's counters show how much has arrived.
+        """
+        self._size_check = None
+        self._track()
+        for descriptor in self._descriptors:
+            duplicate = zeromq.own_connection(descriptor)
+            if duplicate is None:
+                continue
+            with duplicate:
+                counters = tcp_counters(duplicate)
+            received = 0 if counters is None else counters.received_bytes
+            start = self._message_starts.get(descriptor, received)
+            self._message_starts[descriptor] = min(received, start + HEARTBEAT_BYTES)
+            if received - start > MAX_FRAME_BYTES:
+                address = zeromq.peer_address(descriptor, self.port)
+                if zeromq.shut_down(descriptor, address):
+                    self._listener.message_too_long(address)
 
     def _read_soon(self) -> None:
         if self._next_read is None:
@@ -232,6 +276,7 @@ class CurveRouter:
             frame = self._recv(NOBLOCK, False)
             frames.append(frame.bytes)
         connection = self._connections.get(frame.get(zeromq.USER_ID)) or self._add_connection(routing_id, frame)
+        self._message_starts.pop(connection.descriptor, None)
         if not connection.was_cut:
             self._listener.receive(connection, frames)
 
@@ -240,7 +285,7 @@ class CurveRouter:
         self._track()
         connection = CurveConnection(self, routing_id, frame)
         self._connections[connection.user_id] = connection
-        descriptor = int(frame.get(zmq.SRCFD))
+        descriptor = connection.descriptor
         owner = self._descriptors.get(descriptor)
         if descriptor not in self._descriptors or (owner is not None and owner.number >= connection.number):
             connection.end()

@@ -289,6 +289,23 @@ async def test_a_failed_handshake_is_logged_once_and_hides_no_rejected_key(front
 
 
 @with_frontend
+async def test_a_client_whose_message_never_ends_is_disconnected(front, caplog):
+    other = front.program()
+    for _ in range(24):  # Finished messages do not add up to the limit.
+        assert "MessageTooLarge" in await other.ask("count", bytes(17 * MIB))
+    assert "did not end" not in caplog.text
+
+    # ZeroMQ sends only finished messages, so 4 GiB stand for an endless one. Its frames share their memory.
+    endless = front.program().socket
+    with endless.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
+        await endless.send_multipart([zmq.Frame(bytes(16 * MIB))] * 256, copy=False)
+        await monitor.recv_multipart()
+        endless.disable_monitor()
+    assert "at 127.0.0.1, whose message did not end" in caplog.text
+    assert "there is no service" in await other.ask("zmesh.nothing")
+
+
+@with_frontend
 async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_connection(front):
     program = front.program()
     await program.send(b"", b"hello")

@@ -69,6 +69,10 @@ class ZeromqFrontend:
             "with all three keys that 'zmesh token NAME --curve' prints on this machine",
         )
 
+    def message_too_long(self, address: str) -> None:
+        text = "disconnected the ZeroMQ client at %s, whose message did not end: send its last frame without SNDMORE"
+        self._warn(WARNING_INTERVAL_S, text, address)
+
     def _warn(self, interval_s: float, template: str, *arguments: object) -> None:
         """Log why a client cannot connect, because its own program only sees a timeout."""
         now = asyncio.get_running_loop().time()
