@@ -73,7 +73,7 @@ def test_only_a_function_can_be_decorated(target, ending):
 
 def test_options_are_keywords_and_the_function_is_positional():
     kinds = [each.kind for each in inspect.signature(zmesh.function).parameters.values()]
-    assert kinds == [inspect.Parameter.POSITIONAL_ONLY, *[inspect.Parameter.KEYWORD_ONLY] * 12]
+    assert kinds == [inspect.Parameter.POSITIONAL_ONLY, *[inspect.Parameter.KEYWORD_ONLY] * 13]
 
 
 class Shop:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, Test, config
+from zmesh.base.model import message_sources, now_ms
 from zmesh.testing import Host, Place, Process, Simulation, direct
 from zmesh.testing.environment import SimulatedPlanes
 
@@ -82,6 +84,9 @@ def simulated(test: Test) -> Callable[..., None]:
     """Make a test of a coroutine function whose first argument is a ``SimulatedMesh``."""
 
     async def main(simulation: Simulation, arguments: dict[str, Any]) -> None:
+        # The id of a job decides the jitter of its retries.
+        ids = random.Random(1)
+        message_sources.set((now_ms, lambda: ids.randbytes(16).hex()))
         async with asyncio.timeout(LONGEST_S), SimulatedMesh(simulation) as mesh:
             await test(mesh, **arguments)
 

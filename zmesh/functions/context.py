@@ -16,7 +16,7 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
-from zmesh.functions.steps import RETRY_BACKOFF, Step
+from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.frames import encode_progress
@@ -204,9 +204,9 @@ class PlainCall(Invocation):
                 return await self.perform(step, step.call)
             except Exception as error:
                 failures += 1
-                if failures > step.retries or isinstance(error, self._raises):
+                if failures > step.retry_policy.retries or isinstance(error, self._raises):
                     raise
-            await asyncio.sleep(RETRY_BACKOFF.pause_s(failures))
+            await asyncio.sleep(step.retry_policy.delay_ms(failures, self.key("zmesh backoff")) / 1000)
 
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message

@@ -18,6 +18,7 @@ from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.jobs.diagnostics.visibility import register_source
+from zmesh.functions.jobs.options import checked_retry_policy
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Class = TypeVar("Class", bound=type)
@@ -38,6 +39,7 @@ class FunctionOptions(NamedTuple):
     raises: tuple[type[Exception], ...] = ()
     durable: bool = False
     retries: int = 0
+    backoff_s: float | tuple[float, float] | None = None
     time_limit_s: float | None = None
     schedule: str | None = None
     timezone: str | None = None
@@ -74,6 +76,7 @@ def function(
     read_only: bool = False,
     durable: bool = False,
     retries: int = 0,
+    backoff_s: float | tuple[float, float] | None = None,
     time_limit_s: float | None = None,
     schedule: str | None = None,
     timezone: str | None = None,
@@ -92,6 +95,7 @@ def function(
     read_only: bool = False,
     durable: bool = False,
     retries: int = 0,
+    backoff_s: float | tuple[float, float] | None = None,
     time_limit_s: float | None = None,
     schedule: str | None = None,
     timezone: str | None = None,
@@ -113,8 +117,9 @@ def function(
     failures of the worker.
     - ``read_only``: declares that a method of an actor changes nothing, so its calls do not wait for other calls.
     - ``durable``: allows the function to be spawned as a job.
-    - ``retries``: how often a job is retried after an exception that is not in ``raises``. Retries use exponential
-    backoff from 1 s to 5 minutes.
+    - ``retries``: how often a job is retried after an exception that is not in ``raises``.
+    - ``backoff_s``: the delay before the first retry, by default 1 s. It doubles with each retry until it reaches
+    5 minutes; a pair such as ``(30, 3600)`` also sets that maximum. Jitter shortens each delay by up to a quarter.
     - ``time_limit_s``: how long one attempt of a job may take, unless the job has a limit of its own.
     - ``schedule``: a cron expression such as ``"30 2 * * *"``, or an interval such as ``"@every 90m"``. Each
     occurrence starts one job in the whole mesh.
@@ -133,6 +138,7 @@ def function(
         read_only=read_only,
         durable=durable,
         retries=retries,
+        backoff_s=backoff_s,
         time_limit_s=time_limit_s,
         schedule=schedule,
         timezone=timezone,
@@ -284,17 +290,15 @@ def check_function_options(options: FunctionOptions) -> None:
     name = options.name
     concurrency = options.concurrency
     durable = options.durable
-    retries = options.retries
     if name is not None and (type(name) is not str or not name):
         raise UsageError(f"name={name!r:.100} must be a non-empty string")
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
     if options.read_only not in (True, False):
         raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
-    if durable not in (True, False) or type(retries) is not int or retries < 0:
-        raise UsageError(
-            f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} must be a non-negative integer"
-        )
+    if durable not in (True, False):
+        raise UsageError(f"durable={durable!r:.60} must be True or False")
+    checked_retry_policy(options.retries, options.backoff_s)
     for option in JOB_OPTIONS:
         if not durable and getattr(options, option) != FunctionOptions._field_defaults[option]:
             raise UsageError(f"{option} only applies to jobs: add durable=True, and start the function with spawn")

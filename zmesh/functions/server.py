@@ -21,6 +21,7 @@ from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durabl
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.visibility import register_source
+from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
@@ -71,7 +72,7 @@ class FunctionServer:
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock
         self.is_durable = options.durable
-        self.retries = options.retries
+        self.retry_policy = checked_retry_policy(options.retries, options.backoff_s)
         if options.durable and signature.is_stream:
             raise UsageError(
                 f"{self.name} is a generator, but a job has a single result: return a list, or report progress"
@@ -83,7 +84,7 @@ class FunctionServer:
         fields = msgspec.structs.asdict(info)
         if not options.durable:
             del fields["durable"]
-        given = {name: getattr(options, name) for name in JOB_OPTIONS if name != "retries"}
+        given = {name: getattr(options, name) for name in JOB_OPTIONS if name not in ("retries", "backoff_s")}
         fields["job_options"] = {name: value for name, value in given.items() if value is not None}
         if not fields["job_options"]:
             del fields["job_options"]

@@ -15,16 +15,14 @@ from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
+from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
 from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
 from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
-
-RETRY_BACKOFF: Final = Backoff(1.0, 300.0)  # of a job or a step that has raised
 
 
 class RemoteFunction:
@@ -93,7 +91,12 @@ class Step:
     """
 
     def __init__(
-        self, work: Any, args: tuple[Any, ...], kwargs: dict[str, Any], step_id: str | None = None, retries: int = 0
+        self,
+        work: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        step_id: str | None = None,
+        retry_policy: RetryPolicy = NO_RETRIES,
     ) -> None:
         while type(work) is partial:
             args = (*work.args, *args)
@@ -105,7 +108,7 @@ class Step:
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
         self.id = step_id
-        self.retries = retries
+        self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
         self._at_call: ContentsCheckpoint | None = None  # until the arguments are fixed
         self._with_copies: ContentsCheckpoint | None = None

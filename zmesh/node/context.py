@@ -17,6 +17,7 @@ from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, name_of, reader_of
+from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy, checked_retry_policy
 from zmesh.functions.schemas import answer_schema
 from zmesh.functions.signatures import ContextParameter
 
@@ -160,25 +161,36 @@ class Context(ContextParameter):
         before it. Its changes to the arguments are recorded, and the job gets a copy of the result. A sync function
         runs in a thread. Outside a job, this method just calls ``work``. Raises ``UsageError``, ``MessageTooLarge``.
         """
-        return self._step(None, 0, work, *args, **kwargs)
+        return self._step(None, NO_RETRIES, work, *args, **kwargs)
 
-    def step_with(self, *, id: str | None = None, retries: int = 0) -> StepCaller:  # noqa: A002  # as in JobStatus
+    def step_with(
+        self,
+        *,
+        id: str | None = None,  # noqa: A002  # as in JobStatus
+        retries: int = 0,
+        backoff_s: float | tuple[float, float] | None = None,
+    ) -> StepCaller:
         """Return ``step`` with options, as in ``await context.step_with(id="charge", retries=3)(charge, order)``.
 
-        With an ``id``, the step is matched by that alone, so its function and its arguments may change while jobs run.
-        A step that raises is tried again up to ``retries`` times, with exponential backoff. Raises ``UsageError``.
+        Args:
+            id: Identifies the step on replay, so that its function and its arguments may change while jobs run.
+            retries: How often the step is retried after an exception.
+            backoff_s: The delay before the first retry, by default 1 s. It doubles with each retry until it reaches
+                5 minutes; a pair such as ``(30, 3600)`` also sets that maximum. Jitter shortens each delay by up to a
+                quarter. A job uses no concurrency slot during the delay.
+
+        Raises:
+            UsageError: An option is invalid, or ``backoff_s`` is given without ``retries``.
         """
-        if type(retries) is not int or retries < 0:
-            raise UsageError(f"retries={retries!r:.60} must be an integer of at least 0")
-        return partial(self._step, _checked_id(id, "a step"), retries)
+        return partial(self._step, _checked_id(id, "a step"), checked_retry_policy(retries, backoff_s))
 
     def _step(
-        self, step_id: str | None, retries: int, work: Callable[..., Any], /, *args: Any, **kwargs: Any
+        self, step_id: str | None, retry_policy: RetryPolicy, work: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Coroutine[Any, Any, Any]:
         from zmesh.functions.steps import Step
 
         self._check_loop("step")
-        return self._call.step(Step(work, args, kwargs, step_id, retries))
+        return self._call.step(Step(work, args, kwargs, step_id, retry_policy))
 
     @overload
     def input(

@@ -132,7 +132,7 @@ class _ScriptedJob(Invocation):
                 result = await self._run_once(step)
             except Exception:
                 failures += 1
-                if failures > step.retries:
+                if failures > step.retry_policy.retries:
                     raise
             else:
                 return step.read(step.write(result))

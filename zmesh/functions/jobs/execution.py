@@ -47,7 +47,7 @@ from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
-from zmesh.functions.steps import RETRY_BACKOFF, Step
+from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Range, TxnDone
@@ -387,10 +387,10 @@ class Execution(JobInvocation):
         else:
             logger.error("job %r of %s raised an exception", self.job_id, self.function, exc_info=raised)
         record = replace(record, failures=record.failures + 1)
-        if is_final or not may_retry or record.failures > server.retries:
+        if is_final or not may_retry or record.failures > server.retry_policy.retries:
             await self._end_job(replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
         else:
-            wakes_ms = self._runtime.wall_ms() + int(RETRY_BACKOFF.pause_s(record.failures) * 1000)
+            wakes_ms = self._runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
             await self._claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
 
     async def _end_job(

@@ -1,4 +1,4 @@
-"""``JobOptions``: the priority, start time and time limit that a caller gives to one job.
+"""``JobOptions``: the priority, start time and time limit that a caller gives to one job; and ``RetryPolicy``.
 
 Attached clients import this module, so it must stay free of asyncio and of the strong store.
 """
@@ -12,6 +12,7 @@ from datetime import datetime
 from math import ceil
 from typing import Any, Final, NamedTuple
 
+from zmesh.base.backoff import Backoff
 from zmesh.base.model import Capability, Choice, MessagePriority, is_number
 from zmesh.errors import UsageError
 from zmesh.functions.jobs.status import JobStatus
@@ -19,6 +20,7 @@ from zmesh.messaging.validation import check_seconds
 
 JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600  # a larger number is most likely a timestamp
+DEFAULT_BACKOFF: Final = Backoff(1.0, 300.0)
 # A job with this tag can only shorten its function's time limit. Nodes of earlier versions keep a tag when they rewrite
 # a job's record, but would drop a new field.
 CAPPED_TAG: Final = "time_limit_capped"
@@ -48,7 +50,40 @@ class JobOptions(NamedTuple):
         return now_ms + ceil(self.delay_s * 1000) if self.delay_s else 0
 
 
+class RetryPolicy(NamedTuple):
+    """How often a job or a step is retried after an exception, and how long it waits before each retry."""
+
+    retries: int = 0
+    backoff: Backoff = DEFAULT_BACKOFF
+
+    def delay_ms(self, failures: int, identity: str) -> int:
+        """The jitter is derived from the identity of the job or step, so it is the same in each run of a simulation."""
+        import random  # Only workers need it, and a client starts sooner without it.
+
+        return ceil(self.backoff.pause_s(failures, random.Random(ascii((identity, failures)))) * 1000)
+
+
 NO_OPTIONS: Final = JobOptions()
+NO_RETRIES: Final = RetryPolicy()
+
+
+def checked_retry_policy(retries: int, backoff_s: float | tuple[float, float] | None) -> RetryPolicy:
+    """Raises ``UsageError``."""
+    if type(retries) is not int or retries < 0:
+        raise UsageError(f"retries={retries!r:.60} must be a non-negative integer")
+    if backoff_s is None:
+        return RetryPolicy(retries)
+    if not retries:
+        raise UsageError("backoff_s applies only to retries: add retries=, or omit it")
+    match backoff_s:
+        case int() | float() if is_number(backoff_s) and 0 < backoff_s <= MAX_SECONDS:
+            return RetryPolicy(retries, Backoff(backoff_s, max(backoff_s, DEFAULT_BACKOFF.longest_s)))
+        case (first_s, longest_s) if all(map(is_number, backoff_s)) and 0 < first_s <= longest_s <= MAX_SECONDS:
+            return RetryPolicy(retries, Backoff(first_s, longest_s))
+    raise UsageError(
+        f"backoff_s={backoff_s!r:.60} must be the first delay in seconds, such as 30, or the first and the longest "
+        "delay, such as (30, 3600). A delay must be positive, and at most 10 years"
+    )
 
 
 def checked_job_options(given: Mapping[str, Any]) -> JobOptions:

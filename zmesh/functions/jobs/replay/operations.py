@@ -22,7 +22,7 @@ from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.steps import RETRY_BACKOFF, Step
+from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import SERVED
 from zmesh.functions.values.recording.contents import ContentsCheckpoint
 from zmesh.functions.values.wire import is_snapshot
@@ -151,6 +151,7 @@ class StepOperation(Work):
 
     async def _call_until_it_returns(self, scope: Scope) -> Any:
         attempt = scope.attempt
+        policy = self._step.retry_policy
         failures = 0
         retry_at_ms = 0
         if self.opened is not None and self.opened.data:
@@ -172,14 +173,12 @@ class StepOperation(Work):
                         async with attempt.slot.waiting():
                             await outage.wait(error)
                         continue
-                    if failures >= self._step.retries or isinstance(
-                        error, (Unstorable, *attempt.context.server.raises)
-                    ):
+                    if failures >= policy.retries or isinstance(error, (Unstorable, *attempt.context.server.raises)):
                         raise
                     if attempt.journal.entries_of(self.scope_id):  # the next try replays them, and needs the same start
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
-                    retry_at_ms = attempt.runtime.wall_ms() + int(RETRY_BACKOFF.pause_s(failures) * 1000)
+                    retry_at_ms = attempt.runtime.wall_ms() + policy.delay_ms(failures, self.scope_id)
                     logger.warning("the step %s of job %r will be retried: %r", self.label, attempt.claim.job_id, error)
                     scope.note_open(self, _encode((failures, retry_at_ms)))
                     await attempt.journal.flush_shielded()
