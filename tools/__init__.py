@@ -13,6 +13,7 @@ it execute the command itself.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
 - ``node_lifecycle.py``: the startup and shutdown of that code.
 - ``shutdown_watchdog.py``: ends a process whose shutdown hangs in that code.
+- ``subprocesses.py``: ends the subprocesses of that code with their node.
 - ``node_log.py``: the log of ``zmesh-node``.
 - ``store_process.py``: the child process that runs the Raft replica beside ``--agent``.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.

@@ -78,6 +78,7 @@ from zmesh.tools.node_lifecycle import finish_running_work, register, running, s
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.store_process import StoreProcess
+from zmesh.tools.subprocesses import start_guard
 from zmesh.tools.workers import reloader
 
 if TYPE_CHECKING:
@@ -134,7 +135,8 @@ class _Forgotten(InvitationError):
 def main(argv: Sequence[str] | None = None, hash_seed: HashSeed | None = None) -> int:
     """Run ``zmesh-node``. ``argv`` does not include the program's name. Returns the exit code.
 
-    Pass ``hash_seed`` only if the process does nothing else, because it may then be executed again.
+    Pass ``hash_seed`` only if the process does nothing else, because it may then be executed again, and its
+    subprocesses end with it.
     """
     return run_program("zmesh-node", lambda: _main(argv, hash_seed))
 
@@ -147,6 +149,7 @@ def _main(argv: Sequence[str] | None, hash_seed: HashSeed | None) -> int:
     config = settings.network_config()
     _check_workers(settings)
     runs_user_code = bool(settings.agent) and not settings.has_workers
+    needs_guard = runs_user_code and hash_seed is not None
     settings_file = getattr(arguments, "config", os.environ.get("ZMESH_CONFIG", ""))
     if not runs_user_code or user_path(settings_file).is_fifo():  # a pipe cannot be read again after a restart
         hash_seed = None
@@ -155,6 +158,8 @@ def _main(argv: Sequence[str] | None, hash_seed: HashSeed | None) -> int:
             config = config.with_changes(join=hash_seed.join)
         hash_seed.adopt(_seed_of_mesh(config), config.home)
         stabilize_set_literals()
+    if needs_guard:
+        start_guard()
     with stop_on_signals(restarts_on_hangup=settings.has_workers) as stop:
         console = Console(sys.stdout, as_json=settings.json, lost=lambda _: stop.set(), is_log=True)
         log = NodeLog(console, settings.log_level)

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError
@@ -31,6 +32,8 @@ def zmesh() -> int:
 
 def zmesh_node() -> int:
     """Run ``zmesh-node``. Returns the exit code."""
+    if os.getpid() == 1:
+        return _run_as_init()
     if _printed_version():
         return 0
     with _loading("zmesh-node"):
@@ -40,6 +43,30 @@ def zmesh_node() -> int:
         hash_seed.adopt_remembered()
         from zmesh.tools.node import main
     return main(hash_seed=hash_seed)
+
+
+def _run_as_init() -> int:
+    """Run this command line in a child, forward signals to it, and reap orphans. Returns the child's exit code.
+
+    A node that reaped orphans itself would also take the exit codes of the user's subprocesses.
+    """
+    awaited = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # the kernel drops unhandled signals to process 1
+    from zmesh.base.process.portability import wait_for_signal
+
+    # In its own process group, the node does not get a group's signal twice. But a prompt needs the terminal's group.
+    shares_group = os.isatty(0)
+    group: dict[str, Any] = {} if shares_group else {"setpgroup": 0}
+    node = os.posix_spawn(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ, setsigmask=mask, **group)
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == node:
+            return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+        if pid == 0:
+            signum, is_from_kernel = wait_for_signal(awaited)
+            is_shared_ctrl_c = shares_group and is_from_kernel and signum == signal.SIGINT
+            if signum != signal.SIGCHLD and not is_shared_ctrl_c:
+                os.kill(node, signum)
 
 
 @contextlib.contextmanager

@@ -41,7 +41,9 @@ async def changed_files(directories: Sequence[Path]) -> AsyncIterator[list[str]]
         only_python = watchfiles.PythonFilter()
         async for changes in watchfiles.awatch(*directories, watch_filter=only_python, ignore_permission_denied=True):
             yield sorted({path for _, path in changes})
-    except (OSError, RuntimeError) as error:  # such as the system's limit of watches
+    except* (OSError, RuntimeError) as errors:  # such as the system's limit of watches, or a loop of links
+        error = errors.exceptions[0]
         raise ConfigurationError(
-            f"--reload cannot watch {', '.join(map(str, directories))}: {error}. Start it in your project's directory"
+            f"--reload cannot watch {', '.join(map(str, directories))}: {error}. If that names a file, rename or "
+            "remove it. Otherwise, start the node in your project's directory"
         ) from None

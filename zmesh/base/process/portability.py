@@ -14,6 +14,7 @@ import math
 import os
 import select
 import selectors
+import signal
 import socket
 import stat
 import struct
@@ -444,18 +445,21 @@ _MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # of ``struct pr
 _MACOS_STOPPED = 4  # SSTOP
 _MACOS_HAS_EXECUTED = 0x4000  # PROC_FLAG_EXEC
 MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
+_RLIMIT_LOCKS: Final = 10  # which Linux has not enforced since version 2.4.25
 
 
 class _ProcessState(NamedTuple):
     is_stopped: bool
     is_forked: bool
+    parent: int | None = None  # None for a zombie, and without ``/proc``
 
 
 def _state_of(pid: int) -> _ProcessState | None:
     with suppress(OSError, ValueError, IndexError):
         directory = PROC / ("self" if pid == os.getpid() else str(pid))
         fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()  # those after the program's name
-        return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG))
+        parent = None if fields[0] == b"Z" else int(fields[1])
+        return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG), parent)
     if (ask := c_function("proc_pidinfo")) is None:
         return None
     import ctypes
@@ -477,6 +481,45 @@ def is_process_stopped(pid: int) -> bool:
     """Whether a signal has stopped the process, as Ctrl-Z does. False if that cannot be seen from here."""
     state = _state_of(pid) if pid else None
     return state is not None and state.is_stopped
+
+
+def process_parents() -> dict[int, int]:
+    """The parent of each running process. Empty if ``/proc`` is missing, or belongs to another namespace."""
+    with suppress(OSError):
+        if os.readlink(PROC / "self") == str(os.getpid()):
+            states = {int(name): _state_of(int(name)) for name in os.listdir(PROC) if name.isdigit()}
+            return {pid: state.parent for pid, state in states.items() if state and state.parent is not None}
+    return {}
+
+
+def mark_descendants() -> int | None:
+    """Set an unused resource limit, which all descendants inherit, to a random number. Returns that, if it can."""
+    import resource
+
+    mark = sys.maxsize - int.from_bytes(os.urandom(8)) % (sys.maxsize // 2)
+    with suppress(AttributeError, OSError, ValueError):
+        resource.prlimit(0, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
+        return mark
+    return None
+
+
+def signal_marked(mark: int, signum: int, spared: Sequence[int]) -> bool:
+    """Signal the running processes that have the mark of ``mark_descendants``. Returns whether there were any."""
+    has_found = False
+    for pid in sorted(process_parents().keys() - spared):
+        with suppress(OSError):  # it has ended, or belongs to another user
+            if b" %d " % mark in (PROC / f"{pid}/limits").read_bytes():
+                os.kill(pid, signum)
+                has_found = True
+    return has_found
+
+
+def wait_for_signal(signums: Sequence[int]) -> tuple[int, bool]:
+    """Take one of these blocked signals. Also returns whether the kernel has sent it, as it does for a terminal."""
+    if not hasattr(signal, "sigwaitinfo"):
+        return signal.sigwait(signums), False
+    info = signal.sigwaitinfo(signums)
+    return info.si_signo, info.si_code > 0
 
 
 def open_descriptors() -> list[int]:

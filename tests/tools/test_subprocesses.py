@@ -1,0 +1,124 @@
+"""The subprocesses of served code end with their worker or node, and a node can be process 1."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.tools.programs import Program, Terminal, slow, start_node
+from tests.tools.workers.applications import call, is_running, notes, parent_of, wait_until_gone, write_app
+from zmesh.base.process.portability import process_parents
+
+CHILDREN = """
+import multiprocessing, subprocess
+
+def shell(script, **options):
+    return int(subprocess.Popen(script, shell=True, stdout=subprocess.PIPE, **options).stdout.readline())
+
+def start_children() -> list[int]:
+    forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(200,), daemon=True)
+    forked.start()
+    return [
+        forked.pid,
+        shell("sleep 200 & echo $!", start_new_session=True, env={}),
+        shell("trap '' TERM; echo $$; exec sleep 200", start_new_session=True),
+        shell("trap 'sleep 0.1; echo >> tidied; exit' TERM; sleep 200 & echo $!; wait", start_new_session=True),
+    ]
+"""
+GUARDED = f"""
+import os, time
+from zmesh.tools.subprocesses import start_guard
+start_guard()
+{CHILDREN}
+print("started", os.getpid(), *start_children(), flush=True)
+input()
+"""
+AS_PROCESS_1 = [
+    *("unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"),
+    *(sys.executable, "-c", "from zmesh.tools.start import zmesh_node; raise SystemExit(zmesh_node())"),
+]
+
+
+def children_of(pid: int) -> list[int]:
+    return [child for child, parent in process_parents().items() if parent == pid]
+
+
+@pytest.mark.parametrize("end", ["kill", *slow("exit", "kill the group")])
+def test_all_descendants_end_with_their_process_and_no_others(tmp_path: Path, end: str) -> None:
+    program = [sys.executable, "-c", GUARDED]
+    with Program(program, home=tmp_path) as ending, Program(program, home=tmp_path) as other:
+        owner, *children = map(int, ending.line("started").split()[1:])
+        strangers = list(map(int, other.line("started").split()[1:]))
+        if end == "exit":
+            ending.write("")
+        else:
+            os.kill(owner if end == "kill" else -owner, signal.SIGKILL)
+        for pid in children:
+            wait_until_gone(pid)
+        assert (tmp_path / "tidied").exists()
+        assert all(map(is_running, strangers))
+
+
+def test_a_process_without_subprocesses_takes_its_guard_with_it() -> None:
+    source = """if True:
+        import atexit, os
+        from zmesh.base.process.portability import process_parents
+        from zmesh.tools.subprocesses import start_guard
+        def count(): print(list(process_parents().values()).count(os.getpid()))
+        atexit.register(count)
+        start_guard()
+        count()
+    """
+    assert subprocess.check_output([sys.executable, "-c", source]).split() == [b"1", b"0"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [(), ("--workers", "1")], ids=["plain", "without its fork server"])
+def test_the_subprocesses_of_a_killed_worker_end(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    write_app(tmp_path, f"{CHILDREN}\nstart_children = zmesh.function(start_children)")
+    with start_node(tmp_path, "--agent", "app", *arguments) as node:
+        node.event("banner")
+        children = call(tmp_path, "start_children")
+        worker = call(tmp_path, "whoami")[1]
+        if arguments:
+            os.kill(parent_of(worker), signal.SIGKILL)
+        assert all(map(is_running, children))
+        os.kill(worker, signal.SIGKILL)
+        for pid in children:
+            wait_until_gone(pid)
+
+
+@pytest.mark.system
+def test_process_1_reaps_orphans_and_keeps_exit_codes_the_prompt_and_ctrl_c(tmp_path: Path) -> None:
+    orphaning = """
+    import subprocess
+    ended = subprocess.run("sleep 0.1 & echo $!; exit 7", shell=True, capture_output=True)
+    while os.path.exists(f"/proc/{int(ended.stdout)}"):
+        time.sleep(0.01)
+    note(ended.returncode)
+    """
+    write_app(tmp_path, orphaning)
+    terminal = Terminal([*AS_PROCESS_1, "--agent", "app"], home=tmp_path)
+    try:
+        terminal.expect("zmesh> ")
+        terminal.type("\x03")
+        terminal.expect("left the mesh")
+        assert terminal.wait() == 0
+    finally:
+        terminal.close()
+    assert notes(tmp_path) == ["7"]
+
+
+@pytest.mark.system
+def test_process_1_does_not_lose_a_sigterm_during_its_imports(tmp_path: Path) -> None:
+    (tmp_path / "msgspec.py").write_text("print('importing', flush=True); input()", encoding="utf-8")
+    with Program(["sh", "-c", 'echo pid $$; exec "$@"', "sh", *AS_PROCESS_1], home=tmp_path) as node:
+        node.line("importing")
+        (init,) = children_of(int(node.line("pid").split()[1]))
+        os.kill(init, signal.SIGTERM)
+        assert node.wait() == (128 + signal.SIGTERM, "")

@@ -1,0 +1,59 @@
+"""Ends the subprocesses of the user's code when their worker or node ends, however it ends. This needs Linux.
+
+The process marks itself, and all its descendants inherit the mark, even in a new session or with an empty environment.
+A *guard* process waits until its pipe to the marked process closes, and then ends whatever still has the mark.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from typing import Final
+
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.portability import mark_descendants, signal_marked
+
+TERMINATE_S: Final = 1.0  # between SIGTERM and SIGKILL
+KILL_S: Final = 5.0  # for killed processes to be gone; the kernel may hold one longer, as on a hung disk
+POLL_INTERVAL_S: Final = 0.05
+# A waiting shell needs a fraction of the memory of Python, which starts only when the pipe has closed.
+GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _; exec "$@"', "zmesh-guard")
+GUARD_PROGRAM: Final = (
+    "import sys; sys.path[:] = sys.argv[3:]; from zmesh.tools.subprocesses import end_marked; "
+    "end_marked(int(sys.argv[1]), int(sys.argv[2]))"
+)
+
+
+def start_guard() -> None:
+    """Call this before the user's code is imported. It does nothing on a system that lacks the means."""
+    mark = mark_descendants()
+    if mark is None:
+        return
+    reader, writer = os.pipe()
+    direct_descriptors.add(writer)  # a fork that kept it open would hide the end of this process
+    command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(os.getpid()), *sys.path]
+    with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # an image may have no shell
+        # In a session of its own, the guard survives a SIGKILL to the process group.
+        guard = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, start_new_session=True)
+        atexit.register(_dismiss_unless_needed, guard, mark, os.getpid())
+
+
+def _dismiss_unless_needed(guard: subprocess.Popen[bytes], mark: int, owner: int) -> None:
+    if os.getpid() == owner and not signal_marked(mark, 0, spared=(owner, guard.pid)):
+        guard.kill()
+        guard.wait()
+
+
+def end_marked(mark: int, owner: int) -> None:
+    """The program of the guard. The owner is spared, because it may have executed itself again for its hash seed."""
+    spared = (owner, os.getpid())
+    signal_marked(mark, signal.SIGTERM, spared)
+    for signum, limit_s in ((0, TERMINATE_S), (signal.SIGKILL, KILL_S)):
+        deadline = time.monotonic() + limit_s
+        while signal_marked(mark, signum, spared) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
