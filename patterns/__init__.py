@@ -49,8 +49,8 @@ from zmesh.patterns.gap_detection import (
 from zmesh.patterns.ironhouse import AsyncIronhouseDoor, Certificate, IronhouseDoor, RefusedConnection, Visitor
 from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
-from zmesh.patterns.machine import Pulse
 from zmesh.patterns.machine.codec import Json
+from zmesh.patterns.machine.settings import Pulse
 from zmesh.patterns.majordomo import (
     AsyncMajordomoBroker,
     AsyncMajordomoClient,

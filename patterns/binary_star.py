@@ -22,32 +22,22 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
+from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    ErrorReply,
     Frames,
-    Handle,
-    Options,
     PatternMachine,
-    PollableHandle,
-    Pulse,
     ReopenSocket,
     ReportError,
-    RequestHandler,
     SendMessage,
-    SocketConfig,
     StateTable,
-    accepts_errors,
-    check_counts,
-    codec_of,
-    endpoints_of,
-    setting,
 )
+from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, setting
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 1.0
 TRIES: Final = 10  # with the timeout: longer than the other server needs to take over

@@ -14,20 +14,11 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
-    Effect,
-    Frames,
-    NamedListener,
-    Options,
-    PatternMachine,
-    SendMessage,
-    SocketConfig,
-    endpoints_of,
-)
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 FEED: Final = "feed"  # the name of the socket that subscribes
 MAX_WAITING: Final = 10_000

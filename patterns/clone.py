@@ -32,33 +32,23 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState, status_sockets
-from zmesh.patterns.machine import (
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, PollableHandle
+from zmesh.patterns.machine.protocol import (
     BACKLOG_BYTES,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
     DeliverItem,
     Effect,
     Frames,
-    Handle,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
-    Pulse,
     ReopenSocket,
     ReportError,
     SendMessage,
-    SocketConfig,
     StateTable,
-    check_counts,
-    check_frames,
-    check_times,
-    codec_of,
-    endpoints_of,
-    setting,
 )
+from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, endpoints_of, setting
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0

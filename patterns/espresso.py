@@ -12,19 +12,10 @@ from typing import Final
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
-    Effect,
-    Frames,
-    NamedListener,
-    Options,
-    PatternMachine,
-    SendMessage,
-    SocketConfig,
-)
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 # The names of the proxy's sockets.
 PUBLISHERS: Final = "publishers"

@@ -18,37 +18,23 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns.lazy_pirate import MultiplexedRequest, delayed_requests, outcome_of
-from zmesh.patterns.machine import (
-    ACCEPTS_ERRORS,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingHandle,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    ErrorReply,
     Frames,
-    Handle,
-    Listener,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
-    Pulse,
     ReopenSocket,
     ReportError,
-    RequestHandler,
     SendMessage,
-    SocketConfig,
     StateTable,
-    accepts_errors,
-    check_counts,
-    check_times,
-    codec_of,
-    endpoints_of,
-    setting,
 )
+from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, endpoints_of, setting
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3

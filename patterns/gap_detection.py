@@ -22,34 +22,30 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
 from zmesh.messaging.protocol.topics import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
-from zmesh.patterns.machine import (
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.protocol import (
     BACKLOG_BYTES,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
     DeliverItem,
     Effect,
     Frames,
-    Handle,
-    Listener,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
-    Pulse,
     ReopenSocket,
     SendMessage,
-    SocketConfig,
     StateTable,
+)
+from zmesh.patterns.machine.settings import (
+    Pulse,
     check_counts,
     check_times,
-    codec_of,
     endpoints_of,
     is_number,
     setting,
     topics_of,
 )
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 KEPT_BYTES: Final = 16 * 1024 * 1024
 HEARTBEAT_S: Final = 1.0

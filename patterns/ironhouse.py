@@ -27,18 +27,11 @@ from zmq.utils import z85
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
-from zmesh.patterns.machine import (
-    BlockingDriver,
-    Context,
-    Effect,
-    Frames,
-    Options,
-    PatternMachine,
-    SendMessage,
-    SocketConfig,
-    path_of,
-)
+from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.listeners import disconnect_clients
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import path_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 logger = logging.getLogger("zmesh.patterns")
 

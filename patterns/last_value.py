@@ -23,19 +23,11 @@ from zmesh.patterns.gap_detection import (
     NumberedPublisherMachine,
     publisher_socket,
 )
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
-    Effect,
-    Frames,
-    Listener,
-    Options,
-    PatternMachine,
-    SocketConfig,
-    check_counts,
-)
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Listener
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
+from zmesh.patterns.machine.settings import check_counts
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 SOURCES: Final = "sources"  # the name of the socket that connects to the publishers
 MAX_TOPICS: Final = 100_000

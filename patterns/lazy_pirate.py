@@ -14,30 +14,23 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingHandle,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import error_in
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    FrameCodec,
     Frames,
-    Handle,
-    Options,
     PatternMachine,
     Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
-    SocketConfig,
     StateTable,
-    check_counts,
-    check_times,
-    codec_of,
-    error_in,
 )
+from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3

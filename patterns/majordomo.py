@@ -29,28 +29,13 @@ from zmesh.patterns.lazy_pirate import (
     LazyPirateState,
     client_socket,
 )
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingHandle,
-    BlockingService,
-    Body,
-    Context,
-    DeliverItem,
-    Effect,
-    FrameCodec,
-    Frames,
-    Handle,
-    Options,
-    Progress,
-    Pulse,
-    ReportError,
-    SendMessage,
-    SocketConfig,
-    codec_of,
-    text_of,
-    until_free,
-)
+from zmesh.patterns.machine.asynchronous import until_free
+from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
+from zmesh.patterns.machine.settings import Pulse, text_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
     WORKERS,
     AsyncWorkerHandle,

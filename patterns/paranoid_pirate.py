@@ -22,34 +22,22 @@ import zmq
 from zmesh.base.backoff import Backoff
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, NamedListener, PollableHandle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    ErrorReply,
     Frames,
-    Handle,
-    NamedListener,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
-    Pulse,
     ReopenSocket,
-    RequestHandler,
     SendMessage,
-    SocketConfig,
     StateTable,
-    accepts_errors,
-    check_counts,
-    check_times,
-    codec_of,
-    setting,
 )
+from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, setting
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 # The names of the queue's sockets, and of the worker's.
 CLIENTS: Final = "clients"

@@ -22,8 +22,9 @@ from zmq.utils.monitor import recv_monitor_message
 
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.machine import Socket, check_counts, check_times, topics_of
 from zmesh.patterns.machine.connections.monitor import handshake_fault
+from zmesh.patterns.machine.settings import check_counts, check_times, topics_of
+from zmesh.patterns.machine.sockets import Socket
 
 TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 0.005  # in the classes for asyncio

@@ -18,26 +18,14 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import PeerError, PeerLost, UsageError
-from zmesh.patterns.machine import (
-    ACCEPTS_ERRORS,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    Body,
-    Context,
-    DeliverItem,
-    Effect,
-    Frames,
-    Listener,
-    Options,
-    Pulse,
-    ReportError,
-    SocketConfig,
-    StoppableHandle,
-    check_counts,
-    codec_of,
-    error_in,
-    until_free,
-)
+from zmesh.patterns.machine.asynchronous import until_free
+from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
+from zmesh.patterns.machine.handles import AsyncHandle, Listener, StoppableHandle
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, ReportError
+from zmesh.patterns.machine.settings import Pulse, check_counts
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
     WORKERS,
     Limits,

@@ -13,26 +13,14 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
-from zmesh.patterns.machine import (
-    BACKLOG_BYTES,
-    LOG_AGAIN_S,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    Context,
-    DeliverItem,
-    Effect,
-    Frames,
-    Handle,
-    Options,
-    PatternMachine,
-    PollableHandle,
-    SocketConfig,
-    codec_of,
-    endpoints_of,
-    logger,
-    topics_of,
-)
+from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
+from zmesh.patterns.machine.settings import endpoints_of, topics_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 
 class _PlainSubscriber(Handle[bool]):

@@ -12,21 +12,11 @@ from typing import Final, NamedTuple
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingService,
-    Context,
-    Effect,
-    Frames,
-    NamedListener,
-    Options,
-    PatternMachine,
-    SendMessage,
-    SocketConfig,
-    check_counts,
-    check_times,
-)
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, NamedListener
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 # The names of the sockets.
 PUBLISHERS: Final = "publishers"

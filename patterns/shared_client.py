@@ -26,23 +26,20 @@ from zmesh.patterns.lazy_pirate import (
     delayed_requests,
     outcome_of,
 )
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handles import AsyncHandle
+from zmesh.patterns.machine.protocol import (
     Effect,
     Frames,
-    Options,
     PatternMachine,
     Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
-    check_counts,
-    check_times,
-    codec_of,
 )
+from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.sockets import Context, Options
 
 
 @exported_from("zmesh.patterns")

@@ -19,29 +19,21 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.patterns.machine import (
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.protocol import (
     BACKLOG_BYTES,
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingHandle,
-    Context,
     DeliverItem,
     Effect,
     Frames,
-    Handle,
-    Listener,
-    Options,
     PatternMachine,
-    PollableHandle,
     ReportError,
     SendMessage,
-    SocketConfig,
     StateTable,
-    check_counts,
-    check_frames,
-    check_times,
-    codec_of,
 )
+from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 MAX_DELAY_S: Final = 1.0
 MAX_WAITING: Final = 100_000

@@ -31,33 +31,23 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    Body,
-    Context,
+from zmesh.patterns.machine.codec import Body
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ErrorReply, error_in
+from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    ErrorReply,
     Frames,
-    Handle,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
-    Pulse,
     ReopenSocket,
     ReportError,
     SendMessage,
-    SocketConfig,
-    SocketConfigs,
     StateTable,
-    check_counts,
-    check_times,
-    error_in,
-    path_of,
-    text_of,
 )
+from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, path_of, text_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, SocketConfigs
 from zmesh.patterns.majordomo import (
     AsyncMajordomoClient,
     MajordomoClient,

@@ -19,36 +19,25 @@ from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
-from zmesh.patterns.machine import (
-    MAX_FRAME_BYTES,
-    AsyncHandle,
-    BlockingHandle,
-    Context,
+from zmesh.patterns.machine.asynchronous import awaited, until_free
+from zmesh.patterns.machine.codec import FrameCodec
+from zmesh.patterns.machine.driver import logger
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
+from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, check_handler, is_failure, name_of
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
-    FrameCodec,
     Frames,
-    Handle,
-    Listener,
-    Options,
     PatternMachine,
-    PollableHandle,
     Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
-    SocketConfig,
     StateTable,
-    awaited,
-    check_counts,
-    check_frames,
-    check_times,
-    is_number,
-    logger,
-    setting,
-    until_free,
 )
-from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, check_handler, is_failure, name_of
+from zmesh.patterns.machine.settings import check_counts, check_times, is_number, setting
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3

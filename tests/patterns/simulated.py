@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.patterns.machine import DeliverItem, PatternMachine, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, PatternMachine, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, Process
 
 

@@ -36,7 +36,7 @@ from zmesh.patterns import (
     TitanicClient,
     TitanicServer,
 )
-from zmesh.patterns.machine import Frames
+from zmesh.patterns.machine.protocol import Frames
 from zmesh.patterns.titanic import DiskJob, JobKind, TitanicStore
 
 FAST = Pulse(heartbeat_s=0.05, silence_s=0.5)

@@ -16,9 +16,11 @@ from tests.patterns.test_progress import following_clone_client, listening_subsc
 from zmesh import MessageTooLarge, UsageError
 from zmesh.patterns import FreelanceServer, LazyPirateClient, SnailSubscriber, TooSlow
 from zmesh.patterns.clone import CloneClientState, snapshot_socket, update_socket
-from zmesh.patterns.machine import BACKLOG_BYTES, BlockingDriver, PatternMachine, ReopenSocket, SocketConfig
+from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.connections.backlog import FRAME_OVERHEAD_BYTES, Backlog, BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, PatternMachine, ReopenSocket
+from zmesh.patterns.machine.sockets import SocketConfig
 from zmesh.patterns.majordomo import MajordomoClientMachine
 from zmesh.patterns.suicidal_snail import SnailPublisherMachine, SnailSubscriberMachine
 

@@ -33,7 +33,7 @@ from zmesh.patterns.binary_star import (
     encode_status,
 )
 from zmesh.patterns.lazy_pirate import LazyPirateMachine
-from zmesh.patterns.machine import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 REQUEST = [b"C", b"\0\0\0\1", b"", b"x"]

@@ -11,7 +11,7 @@ from tests.patterns.peers import endpoint_of, raw_socket
 from zmesh.errors import ConfigurationError
 from zmesh.patterns import BlackBoxReader
 from zmesh.patterns.black_box import FEED, BlackBoxMachine, worker_socket
-from zmesh.patterns.machine import SendMessage
+from zmesh.patterns.machine.protocol import SendMessage
 
 FOR_0, FOR_1 = b"snail", b"fish"  # by their CRC-32
 

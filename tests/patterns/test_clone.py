@@ -44,7 +44,7 @@ from zmesh.patterns.clone import (
     decode_update,
     encode_update,
 )
-from zmesh.patterns.machine import BACKLOG_BYTES, DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 ME = b"0123456789abcdef"

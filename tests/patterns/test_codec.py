@@ -18,7 +18,9 @@ import zmesh
 from tests.patterns.table import ANYWHERE, PATIENT, freelance, staged
 from zmesh.errors import ConfigurationError, MessageTooLarge, PeerError, UsageError
 from zmesh.patterns import Json, Published
-from zmesh.patterns.machine import MAX_FRAME_BYTES, SocketConfig, codec_of
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.sockets import SocketConfig
 
 LARGE = 64 * 1024 + 1  # the shortest frame that is not copied
 FRAMES = codec_of(None, MAX_FRAME_BYTES)

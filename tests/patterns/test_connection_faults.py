@@ -14,8 +14,8 @@ import zmq
 from tests.patterns.peers import endpoint_of, free_endpoint, free_endpoint_of_four, raw_socket
 from zmesh import RequestTimeout, patterns
 from zmesh.patterns import Certificate, IronhouseDoor
-from zmesh.patterns.machine import Options
 from zmesh.patterns.machine.connections.monitor import ConnectionFault, EndpointStatus, status_of
+from zmesh.patterns.machine.sockets import Options
 
 ANYWHERE = "tcp://127.0.0.1:*"
 TIMEOUTS_S = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)  # a busy machine may need more time to reach the fault

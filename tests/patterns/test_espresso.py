@@ -12,7 +12,7 @@ import zmq
 from tests.patterns.peers import endpoint_of, raw_socket
 from zmesh.patterns import EspressoProxy, NumberedPublisher
 from zmesh.patterns.espresso import PUBLISHERS, SUBSCRIBERS, TAP, EspressoMachine
-from zmesh.patterns.machine import SendMessage
+from zmesh.patterns.machine.protocol import SendMessage
 
 
 @contextmanager

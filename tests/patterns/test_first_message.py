@@ -19,7 +19,8 @@ from zmesh.patterns import (
     Pulse,
 )
 from zmesh.patterns.gap_detection import PRIVATE, PUBLISHER, NumberedPublisherMachine, NumberedSubscriberMachine
-from zmesh.patterns.machine import DeliverItem, SocketConfig
+from zmesh.patterns.machine.protocol import DeliverItem
+from zmesh.patterns.machine.sockets import SocketConfig
 
 DOOR = "inproc://door"
 OPENED = Published(b"door", [b"opened"])

@@ -17,7 +17,7 @@ from tests.patterns.simulated import PatternProcess
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns import AsyncFreelanceClient, AsyncFreelanceServer, FreelanceClient, FreelanceServer, Pulse
 from zmesh.patterns.freelance import CLIENTS, PING, PONG, FreelanceClientMachine, FreelanceServerMachine
-from zmesh.patterns.machine import DeliverItem, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 ONE, TWO, THREE = "tcp://one", "tcp://two", "tcp://three"

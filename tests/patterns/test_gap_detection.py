@@ -34,7 +34,7 @@ from zmesh.patterns.gap_detection import (
     decode_query,
     encode_header,
 )
-from zmesh.patterns.machine import DeliverItem, Effect, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 RUN = 258

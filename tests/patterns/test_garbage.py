@@ -29,7 +29,7 @@ from zmesh.patterns.gap_detection import (
 from zmesh.patterns.ironhouse import ZAP, ZapMachine
 from zmesh.patterns.last_value import SOURCES, LastValueMachine
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine
-from zmesh.patterns.machine import DeliverItem, PatternMachine, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, PatternMachine, SendMessage
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import (
     CLIENTS,

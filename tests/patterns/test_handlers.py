@@ -17,7 +17,9 @@ from tests.patterns.table import ANYWHERE, PATIENCE_S, PATIENT, Stage, staged
 from zmesh.errors import HandlerFailed, RequestTimeout, UsageError
 from zmesh.patterns import FreelanceServer, LazyPirateClient, Limits, Pulse, TransferServer
 from zmesh.patterns.freelance import PONG, FreelanceClientMachine
-from zmesh.patterns.machine import DeliverItem, ErrorReply, RequestHandler, SendMessage, codec_of, error_in
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, error_in
+from zmesh.patterns.machine.protocol import DeliverItem, SendMessage
 from zmesh.patterns.majordomo import MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, ParanoidPirateCodec, WorkerCommand, WorkerMachine
 

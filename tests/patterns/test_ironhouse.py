@@ -14,7 +14,8 @@ from tests.patterns.peers import PATIENCE_MS, endpoint_of, raw_socket
 from zmesh.errors import KeystoreError, UsageError
 from zmesh.patterns import Certificate, IronhouseDoor, Visitor
 from zmesh.patterns.ironhouse import ZAP, RefusedConnection, ZapMachine
-from zmesh.patterns.machine import Options, SendMessage
+from zmesh.patterns.machine.protocol import SendMessage
+from zmesh.patterns.machine.sockets import Options
 
 SERVER, ANN, BOB = (Certificate.generate() for _ in range(3))
 _FAILED = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL

@@ -20,7 +20,7 @@ from zmesh.patterns import (
 )
 from zmesh.patterns.gap_detection import SUBSCRIBERS, NumberedPublisherMachine
 from zmesh.patterns.last_value import SOURCES, LastValueMachine
-from zmesh.patterns.machine import SendMessage
+from zmesh.patterns.machine.protocol import SendMessage
 
 ME = b"0123456789abcdef"
 

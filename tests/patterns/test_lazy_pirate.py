@@ -15,7 +15,7 @@ from tests.patterns.simulated import Packet, PatternProcess
 from zmesh.errors import ConfigurationError, MessageTooLarge, RequestTimeout, UsageError
 from zmesh.patterns import AsyncLazyPirateClient, LazyPirateClient
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine, LazyPirateState
-from zmesh.patterns.machine import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Draw, Host, Process, Settings, Subject, assert_holds, draw_scenario, run_trial
 
 DEATHS = 100

@@ -37,18 +37,18 @@ from zmesh.patterns import (
     TransferClient,
 )
 from zmesh.patterns.lazy_pirate import STATES, LazyPirateEvent, LazyPirateState
-from zmesh.patterns.machine import (
-    AsyncDriver,
-    BlockingDriver,
+from zmesh.patterns.machine.asynchronous import AsyncDriver
+from zmesh.patterns.machine.blocking import BlockingDriver
+from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
     Frames,
     PatternMachine,
     ReopenSocket,
     SendMessage,
-    SocketConfig,
     StateTable,
 )
+from zmesh.patterns.machine.sockets import SocketConfig
 
 
 @pytest.mark.parametrize("kind", ["broker", "client"])

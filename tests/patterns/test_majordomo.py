@@ -25,7 +25,7 @@ from zmesh.patterns import (
     ParanoidPirateQueue,
     Pulse,
 )
-from zmesh.patterns.machine import DeliverItem, Effect, ReopenSocket, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, ReopenSocket, SendMessage
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, WorkerCommand, WorkerMachine, WorkerMessage
 

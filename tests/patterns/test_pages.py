@@ -19,7 +19,7 @@ from zmesh.patterns.clone import STATES as CLONE
 from zmesh.patterns.freelance import STATES as FREELANCE
 from zmesh.patterns.gap_detection import STATES as GAP_DETECTION
 from zmesh.patterns.lazy_pirate import STATES as LAZY_PIRATE
-from zmesh.patterns.machine import StateTable
+from zmesh.patterns.machine.protocol import StateTable
 from zmesh.patterns.paranoid_pirate import REGISTERED_WORKER_STATES as REGISTERED_WORKER
 from zmesh.patterns.paranoid_pirate import WORKER_STATES as WORKER
 from zmesh.patterns.suicidal_snail import STATES as SUICIDAL_SNAIL

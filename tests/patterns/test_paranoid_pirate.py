@@ -20,7 +20,7 @@ from tests.patterns.simulated import PatternProcess
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns import LazyPirateClient, Limits, ParanoidPirateQueue, ParanoidPirateWorker, Pulse
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine
-from zmesh.patterns.machine import DeliverItem, ReopenSocket, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, ReopenSocket, SendMessage
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import (
     CLIENTS,

@@ -24,8 +24,15 @@ from zmesh.patterns.clone import (
 from zmesh.patterns.freelance import PONG, FreelanceClientMachine
 from zmesh.patterns.gap_detection import NumberedPublisherMachine, NumberedSubscriberMachine, SeveralPublishersMachine
 from zmesh.patterns.lazy_pirate import LazyPirateMachine
-from zmesh.patterns.machine import DeliverItem, PatternMachine, Progress, ReopenSocket, ReportError, SendMessage
 from zmesh.patterns.machine.connections.traffic import MIN_PROGRESS_BYTES, TrafficMeter
+from zmesh.patterns.machine.protocol import (
+    DeliverItem,
+    PatternMachine,
+    Progress,
+    ReopenSocket,
+    ReportError,
+    SendMessage,
+)
 from zmesh.patterns.paranoid_pirate import ParanoidPirateCodec, ParanoidPirateMachine, WorkerCommand, WorkerMachine
 from zmesh.patterns.shared_client import SharedClientMachine
 from zmesh.patterns.transfer import TransferClientMachine, TransferServerMachine

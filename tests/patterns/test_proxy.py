@@ -14,7 +14,7 @@ from zmesh.patterns import (
     RequestProxy,
     Subscriptions,
 )
-from zmesh.patterns.machine import SendMessage
+from zmesh.patterns.machine.protocol import SendMessage
 from zmesh.patterns.proxy import CLIENTS, SERVERS, RequestProxyMachine
 
 ANYWHERE = "tcp://127.0.0.1:*"

@@ -14,7 +14,7 @@ from tests.patterns.peers import endpoint_of, free_endpoint, raw_socket
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns import SharedClient
 from zmesh.patterns.lazy_pirate import SERVER
-from zmesh.patterns.machine import DeliverItem, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, ReopenSocket, ReportError, SendMessage
 from zmesh.patterns.shared_client import SharedClientMachine
 
 

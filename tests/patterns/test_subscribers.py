@@ -22,7 +22,7 @@ from zmesh.patterns.gap_detection import (
     NumberedSubscriberMachine,
     SeveralPublishersMachine,
 )
-from zmesh.patterns.machine import DeliverItem, ReopenSocket, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, ReopenSocket, SendMessage
 from zmesh.patterns.suicidal_snail import FEED, SnailPublisherMachine, SnailSubscriberMachine
 
 BOTH_FORMS = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])

@@ -13,7 +13,7 @@ from tests.patterns.peers import end, endpoint_of, raw_socket, start
 from tests.patterns.simulated import PatternProcess
 from zmesh.errors import ConfigurationError
 from zmesh.patterns import AsyncSnailPublisher, AsyncSnailSubscriber, SnailPublisher, SnailSubscriber, TooSlow
-from zmesh.patterns.machine import DeliverItem, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, SendMessage
 from zmesh.patterns.suicidal_snail import (
     FEED,
     PublisherClock,

@@ -30,7 +30,7 @@ from zmesh.patterns import (
     TitanicServer,
 )
 from zmesh.patterns.lazy_pirate import SERVER
-from zmesh.patterns.machine import DeliverItem, Effect, Frames, SendMessage
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, SendMessage
 from zmesh.patterns.majordomo import MajordomoBrokerMachine, MajordomoClientMachine, MajordomoCodec
 from zmesh.patterns.paranoid_pirate import QUEUE, WORKERS, Limits, WorkerMachine
 from zmesh.patterns.titanic import (

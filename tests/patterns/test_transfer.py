@@ -16,7 +16,7 @@ from tests.support.real_meshes import PATIENCE_S
 from zmesh.errors import ConfigurationError, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.patterns import AsyncTransferClient, AsyncTransferServer, TransferClient, TransferServer, Window
-from zmesh.patterns.machine import ReportError
+from zmesh.patterns.machine.protocol import ReportError
 from zmesh.patterns.transfer import CLIENTS, SERVER, Chunk, TransferClientMachine, TransferServerMachine
 from zmesh.testing import Draw, Host, Settings, Subject, assert_holds, draw_scenario, run_trial
 
