@@ -186,7 +186,7 @@ async def test_a_call_waits_for_a_stalled_worker_until_its_own_timeout(mesh):
 
 @directed
 async def test_a_function_is_unknown_once_its_stalled_worker_is_declared_dead(mesh):
-    b = await mesh.node("b")
+    b = await mesh.node("b", hang_timeout_s=5.0)
     await serve(b, add)
     a = await mesh.node("a")
     await asyncio.sleep(20.0)

@@ -94,6 +94,8 @@ class IncidentKind(enum.StrEnum):
     BLOCKED = "blocked"  # the event loop was blocked for seconds, or for a large share of the time
     AGENT_FAILING = "agent_failing"  # many messages of an agent make its handler raise, or time out
     STOOD_STILL = "stood_still"  # the whole process did not run for seconds
+    BUSY_TOO_LONG = "busy_too_long"  # a node was unresponsive for so long that others may have taken over its jobs
+    OVERLOADED = "overloaded"  # the CPUs are overloaded, so this node detects failures later
     INTERNAL_ERROR = "internal_error"  # a background task failed because of a bug in zmesh
     SHARED_AGENT_ID = "shared_agent_id"  # two nodes have an agent with the same id
     LAGGING_SUBSCRIBER = "lagging_subscriber"  # a peer cannot keep up with this node's group messages

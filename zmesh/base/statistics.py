@@ -216,3 +216,4 @@ class ControlStatistics(Struct, frozen=True):
     incidents: dict[str, int]  # by kind, in order of first occurrence
     members: int  # of the view, this node included
     view_digest: int  # equal on two nodes that know the same members in the same versions
+    slowdown: float = 1.0  # the factor by which overload stretches the timeouts now

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from itertools import groupby
 from pathlib import PurePath
 from typing import Final, Protocol, TypeVar
@@ -111,8 +111,9 @@ class Coordination(Locks):
         request_timeout_s: float,
         dead_after_s: float,
         partitions: Partitions,
+        may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
-        """``dead_after_s`` is that of ``Timings``."""
+        """``dead_after_s`` is that of ``Timings``, and ``may_be_busy`` that of the control plane."""
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
@@ -128,7 +129,7 @@ class Coordination(Locks):
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
         self._drainables: list[Drainable] = []
-        self._processes = ProcessDirectory(plane, registry, partitions, self._nodes_changed)
+        self._processes = ProcessDirectory(plane, registry, partitions, self._nodes_changed, may_be_busy)
         self._is_watching_nodes = False
         self._is_draining = False
         self._has_left = False

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from zmesh.coordinator.partitions import CHECK_INTERVAL_S, Partitions
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
+
+ANNOUNCEMENT_POLL_S: Final = 0.001
 
 
 class ProcessDirectory:
@@ -19,7 +22,12 @@ class ProcessDirectory:
     """
 
     def __init__(
-        self, plane: DataPlane, registry: Registry, partitions: Partitions, on_healed: Callable[[], None]
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        partitions: Partitions,
+        on_healed: Callable[[], None],
+        may_be_busy: Callable[[str], bool],
     ) -> None:
         """``on_healed`` is called when ``has_ended`` can answer again, after it has had to withhold an answer."""
         self._runtime = plane.runtime
@@ -27,17 +35,25 @@ class ProcessDirectory:
         self._registry = registry
         self._partitions = partitions
         self._on_healed = on_healed
+        self._may_be_busy = may_be_busy
         self._is_healing = False
 
     def own(self) -> str:
         """The name of this process."""
         return f"{self._runtime.node_id} {self._runtime.incarnation}"
 
+    async def own_busy_limit_s(self) -> float:
+        """Wait until this node has announced its busy limit, which it does just after it serves its first function."""
+        own = self._registry.table.nodes[self._runtime.node_id]
+        while not own.record.busy_limit_s:  # noqa: ASYNC110  # no event marks the announcement
+            await asyncio.sleep(ANNOUNCEMENT_POLL_S)
+        return own.record.busy_limit_s
+
     def is_gone(self, process: str) -> bool:
         """Whether a process counts as dead, or its node has restarted.
 
         The mesh needs some time to declare a node dead. A node that is suspected, and whose connection to this one has
-        closed, has most likely ended. It does no harm if it has not.
+        closed, has most likely ended, unless it is busy: TCP also closes a connection whose receiver reads nothing.
         """
         name, _, incarnation = process.partition(" ")
         current = self._registry.incarnation_of(name)
@@ -45,7 +61,7 @@ class ProcessDirectory:
             return bool(current)
         link = self._links.get(name)
         is_cut = link is not None and link.is_seeking and self._registry.table.is_suspected(name)
-        return is_cut or not self._registry.is_alive(name)
+        return (is_cut and not self._may_be_busy(name)) or not self._registry.is_alive(name)
 
     def is_up(self, process: str) -> bool:
         """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
@@ -53,6 +69,8 @@ class ProcessDirectory:
 
     def is_unknown(self, process: str) -> bool:
         """Whether this node has never heard of the process's node, although it is not cut off."""
+        if self._may_be_busy(process.partition(" ")[0]):  # the registry lists a member only after a handshake
+            return False
         return not self._knows_node_of(process) and self._partitions.is_liveness_reliable()
 
     def has_ended(self, process: str) -> bool:

@@ -24,6 +24,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.statistics import Counters, Durations, Statistics
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
+from zmesh.node.network import node_of
 from zmesh.security import Keystore
 
 try:
@@ -308,6 +309,8 @@ def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]
     yield _gauge(
         "zmesh_relay_guests", "Nodes that are not directly reachable, and use this node as their relay.", relayed, node
     )
+    slowdown = node_of(network).control.statistics().slowdown
+    yield _gauge("zmesh_overload_ratio", "The factor by which CPU overload delays failure detection.", slowdown, node)
     nodes = Counter(each.status for each in listed if not (each.is_client or each.has_left))
     agents = Counter(each.status for each in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):

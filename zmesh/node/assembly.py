@@ -338,6 +338,7 @@ class Node:
             self.config.request_timeout_s,
             self.config.effective_timings.dead_after_s,
             self._partitions,
+            self.control.may_be_busy,
         )
 
     def _make_drainer(self) -> Drainer:

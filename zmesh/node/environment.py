@@ -188,6 +188,9 @@ class ControlPlaneApi(Protocol):
     def last_heard_ms(self, node_id: str) -> int | None:
         """The time of a node's last sign of life, in ms since the epoch."""
 
+    def may_be_busy(self, node_id: str) -> bool:
+        """Whether a member has a busy limit, and nothing but its silence suggests that it has failed."""
+
     def awaited(self) -> set[str]:
         """The nodes that have answered, or are members, and that no notice has reported yet: names or addresses.
 

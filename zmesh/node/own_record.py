@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Unpack
+from math import ceil, inf
+from typing import Final, Unpack
 
 from msgspec.structs import replace
 
@@ -12,6 +13,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import AgentRecord, NodeRecord, RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError
+from zmesh.functions.catalog import DESCRIPTION_HASH_KEY
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.node.admin.auditor import Auditor
 from zmesh.node.admin.one_way import OneWayDiagnosis
@@ -21,6 +23,9 @@ from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.transport.interfaces import endpoint_of
+
+REPLACEMENT_S: Final = 10  # after the hang timeout, for a supervisor to requeue the jobs of its worker and to kill it
+MAX_BUSY_LIMIT_S: Final = 3600  # also without a hang timeout, so that a stopped process cannot keep its jobs for ever
 
 
 class OwnRecord:
@@ -87,6 +92,9 @@ class OwnRecord:
     def change(self, **changes: Unpack[RecordChanges]) -> None:
         """Change fields of the record, and announce the new version."""
         changes.setdefault("agents", self._agent_records())  # a change of the agents may be waiting to be announced
+        if not self.current.busy_limit_s and any(DESCRIPTION_HASH_KEY in each.metadata for each in changes["agents"]):
+            changes["busy_limit_s"] = _busy_limit_s(self._config.hang_timeout_s or inf)
+            self._plane.runtime.timers.on_fire.append(self._extend_busy_limit)
         announced = changes.copy()
         announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_starting(agent.agent_id))
         self._environment.control.update_record(**announced)
@@ -95,6 +103,22 @@ class OwnRecord:
         self.current = before.changed(**changes)
         self._auditor.own_record_changed(before, self.current)
         self._registry.table.update_self(self.current)
+
+    def _extend_busy_limit(self, _now: float, late_s: float) -> None:
+        """Raise the busy limit after the event loop has exceeded it, which means that no supervisor has intervened.
+
+        Otherwise a job that always blocks for so long would run to its end again and again, and never have a result.
+        """
+        if late_s <= self.current.busy_limit_s:
+            return
+        self.change(busy_limit_s=_busy_limit_s(2 * late_s))
+        reason = (
+            f"this node was unresponsive for {late_s:.0f} s, so its calls may have failed and its jobs may run again "
+            f"elsewhere. Other nodes now wait {self.current.busy_limit_s} s for it. If its code needs that long, "
+            "raise hang_timeout_s. To have hung code stopped, run it with 'zmesh-node --workers'"
+        )
+        source = self.current.node_id
+        self._plane.runtime.incidents.report(IncidentKind.BUSY_TOO_LONG, source=source, reason=reason, always=True)
 
     def set_agents(self, agents: tuple[AgentRecord, ...]) -> None:
         self.change(agents=agents)
@@ -172,6 +196,10 @@ class OwnRecord:
         if self.current.more_addresses or (self._config.advertise and host == "127.0.0.1"):
             addresses.append(endpoint_of(host, port))
         self._home.announce(tuple(dict.fromkeys(addresses)), self.relays(), self._one_way_diagnosis.own_reason())
+
+
+def _busy_limit_s(unresponsive_s: float) -> int:
+    return ceil(min(unresponsive_s + REPLACEMENT_S, MAX_BUSY_LIMIT_S))
 
 
 def _voter_preference_of(config: NetworkConfig, record: NodeRecord) -> VoterPreference:

@@ -655,6 +655,9 @@ class SimulatedControl:
         """The loads in that node's last heartbeat."""
         return self._process.loads.get(node_id, ())
 
+    def may_be_busy(self, node_id: str) -> bool:
+        return self._process.machine.may_be_busy(node_id)
+
     def last_heard_ms(self, node_id: str) -> int | None:
         process = self._process
         heard_ms = process.heard_ms.get(node_id)

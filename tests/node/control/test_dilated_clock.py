@@ -15,7 +15,7 @@ from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
-from zmesh.node.control.dilated_clock import DilatedClock
+from zmesh.node.control.dilated_clock import DilatedClock, OverloadReporter
 from zmesh.registry.protocol.self_state import HeartbeatSender
 from zmesh.transport.interfaces import ControlAddress
 
@@ -104,6 +104,7 @@ def test_an_overloaded_node_admits_a_healthy_one_and_detects_its_end(
         with Node(mesh.identity("busy")) as busy:
             wait_for(lambda: busy.plane.slowdown > 2, "its clock is slower")
             wait_for(lambda: max(slowdowns) > 2, "its heartbeats make up for that")
+            assert busy.plane.statistics().slowdown > 2
             healthy.dial(busy)
             wait_until_all_see_all(healthy, busy)
             wait_until_connected(healthy, busy)
@@ -136,3 +137,20 @@ def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: 
             assert (links.reconcile(), down) == (False, ["b"])
         finally:
             links.close_all(flush=False)
+
+
+@pytest.mark.parametrize(("least_wait_s", "after_s"), [(0.0, 5.0), (30.0, 30.0)])
+def test_lasting_overload_is_a_problem_until_it_has_clearly_ended(least_wait_s: float, after_s: float) -> None:
+    incidents = IncidentLog(lambda _incident: None)
+    reporter = OverloadReporter(incidents, "desk", least_wait_s)
+
+    def problems(now: float, slowdown: float) -> list[str]:
+        reporter.check(now, slowdown)
+        return [problem.kind for problem in incidents.problems()]
+
+    for began in (100.0, 200.0):
+        assert problems(began - 2, 10.0) == problems(began - 1, 1.9) == []
+        assert problems(began, 2.0) == problems(began + after_s - 0.1, 2.0) == []
+        assert problems(began + after_s, 3.0) == problems(began + 50, 1.5) == ["overloaded"]
+        assert "3 times as long" in incidents.problems()[0].reason
+        assert problems(began + 51, 1.4) == []

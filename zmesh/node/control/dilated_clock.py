@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.base.incidents import IncidentKind, IncidentLog
+
 # The shortest timeouts of the control plane are about a second, and cover a handshake with dozens of wake-ups.
 TOLERATED_LATENCY_S: Final = 0.01
 MAX_SLOWDOWN: Final = 10.0  # so that an overloaded node still detects failures
 SAMPLE_INTERVAL_S: Final = 0.5  # at least
 RISE_HALF_LIFE_S: Final = 1.0
 FALL_HALF_LIFE_S: Final = 3.0  # longer: when this node has caught up, its neighbours on the machine may not have
+OVERLOADED_SLOWDOWN: Final = 2.0
+RECOVERED_SLOWDOWN: Final = 1.5  # lower, so that a load near the threshold is one incident
+MIN_OVERLOAD_S: Final = 5.0  # shorter bursts are normal, as when many workers start
 
 
 class DilatedClock:
@@ -77,3 +82,29 @@ class DilatedClock:
         self._waited_s = waited_s
         self._waits = waits
         return latency_s
+
+
+class OverloadReporter:
+    """Keeps the incident ``overloaded`` open while a ``DilatedClock`` delays failure detection considerably."""
+
+    def __init__(self, incidents: IncidentLog, node_id: str, least_wait_s: float) -> None:
+        """``least_wait_s`` is that of ``Timings``: a machine that is known to stall is reported later."""
+        self._incidents = incidents
+        self._node_id = node_id
+        self._min_overload_s = max(MIN_OVERLOAD_S, least_wait_s)
+        self._overloaded_since: float | None = None
+
+    def check(self, now: float, slowdown: float) -> None:
+        """Call this regularly, with the real time."""
+        if slowdown < RECOVERED_SLOWDOWN:
+            self._incidents.end(IncidentKind.OVERLOADED, source=self._node_id)
+        if slowdown < OVERLOADED_SLOWDOWN:
+            self._overloaded_since = None
+        elif self._overloaded_since is None:
+            self._overloaded_since = now
+        elif now - self._overloaded_since >= self._min_overload_s:
+            reason = (
+                f"the CPUs are overloaded, so this node takes {slowdown:.0f} times as long to detect failed nodes: run "
+                "fewer workers or other processes on this machine, or raise its CPU limit"
+            )
+            self._incidents.begin(IncidentKind.OVERLOADED, source=self._node_id, reason=reason)

@@ -303,7 +303,7 @@ class MembershipDriver:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
         node_id = self._senders.pop(descriptor, None)
         if node_id is not None:
-            self._do(self.machine.disconnected(self._clock(), node_id))
+            self._do(self.machine.disconnected(self._clock(), node_id, is_incoming=True))
 
     # -- time ----------------------------------------------------------------------------------------------------------
 

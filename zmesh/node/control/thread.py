@@ -48,7 +48,7 @@ from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
-from zmesh.node.control.dilated_clock import DilatedClock
+from zmesh.node.control.dilated_clock import DilatedClock, OverloadReporter
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import NatTraversal
@@ -257,6 +257,10 @@ class ControlPlane:
         """The time of a node's last sign of life (see ``NodeInfo``), in ms since the epoch."""
         return self.loop.membership.last_heard_ms(node_id) if self.loop is not None else None
 
+    def may_be_busy(self, node_id: str) -> bool:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        return self.loop is not None and self.loop.membership.machine.may_be_busy(node_id)
+
     def awaited(self) -> set[str]:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         loop = self.loop
@@ -294,6 +298,7 @@ class ControlPlane:
             incidents=dict(Counter(self._incidents.counts()) + Counter(self.relays.incidents.counts())),
             members=len(loop.membership.view) if loop is not None else 0,
             view_digest=loop.membership.view.digest if loop is not None else 0,
+            slowdown=self.slowdown,
         )
 
     def call(self, action: Callable[[ControlLoop], None]) -> None:
@@ -337,17 +342,17 @@ class ControlStallDetector:
         late_s = time.monotonic() - self._began - waited_s
         if late_s < STALL_S:
             return
-        others = "other nodes may have declared this node dead"
+        others = "this node could not answer other nodes"
         if _time_of_others() - self._used_s < late_s * MIN_CPU_SHARE:
-            reason = f"this process was suspended, or got no CPU time, for {late_s:.0f} s: {others}"
+            reason = f"this process was suspended, got no CPU time, or slept with the GIL for {late_s:.0f} s: {others}"
             self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
         line = _present_line(self._loop_thread)
         called_at = f", called at {line}" if line else ""
         reason = (
             f"the Python interpreter was stalled for {late_s:.0f} s, and {others}: a C function held the "
-            f"GIL{called_at}. Run such work in a process pool (concurrent.futures.ProcessPoolExecutor); a thread does "
-            "not help"
+            f"GIL{called_at}. Run such work in a process pool (concurrent.futures.ProcessPoolExecutor), or let other "
+            "processes serve meanwhile ('zmesh-node --workers'); a thread does not help"
         )
         self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason + self._warning())
 
@@ -512,6 +517,7 @@ class ControlLoop:
         self._incidents = incidents
         self._reactor = Reactor()
         self.clock = DilatedClock(time.monotonic, run_queue_waits, timeout_scale_of(timings))
+        self._overload_reporter = OverloadReporter(incidents, identity.node_id, timings.least_wait_s)
         self.links = ControlLinks(
             context,
             identity,
@@ -814,6 +820,7 @@ class ControlLoop:
             self._reconcile(now)
         if is_idle_check:
             self._blocked_loop_detector.check()
+            self._overload_reporter.check(now, self.clock.slowdown)
             if self._clear_at <= now:
                 self._clear_caches()
 

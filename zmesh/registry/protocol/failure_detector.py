@@ -50,6 +50,7 @@ class Neighbour:
         "counts_losses",
         "first",
         "has_answered",
+        "has_hung_up",
         "has_left",
         "heard_at",
         "is_accused",
@@ -89,6 +90,7 @@ class Neighbour:
         self.is_accused = False
         self.has_left = False  # it has announced that it leaves: messages that arrive now were sent before that
         self.is_disconnected = False  # a connection with it has closed, and no message has arrived since
+        self.has_hung_up = False  # while ``is_disconnected``: the neighbour had opened that connection
         self.ask_at = FOREVER  # when to probe its port again
         self.is_lossy = False
         self.rulings = -1  # the digest in its heartbeats if that needs no action; else no valid digest
@@ -114,6 +116,15 @@ class Neighbour:
     def has_ended(self) -> bool:
         """Whether its process is known to have ended."""
         return self.has_left or self.probe is ProbeOutcome.REFUSED
+
+    @property
+    def seems_gone(self) -> bool:
+        """Whether there is a sign of failure that a busy process does not give.
+
+        A closed connection counts although the port is open: a port forwarder or another process may be answering.
+        """
+        has_hung_up = self.is_disconnected and self.has_hung_up
+        return has_hung_up or self.has_ended or self.may_be_replaced
 
     @property
     def is_connected(self) -> bool:
@@ -185,6 +196,9 @@ class FailureDetector:
     probed. The probe decides when it is accused: at once if the port refuses, after ``frozen_after_s`` if it accepts,
     and else after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is withdrawn if the
     neighbour is heard again.
+
+    A process sends no heartbeats while user code holds the GIL. A node that serves functions therefore announces a
+    *busy limit*. It stays a suspect for that long if its port accepts, and observers refute accusations against it.
 
     When a neighbour's heartbeats are overdue, this node polls the neighbours that send none, since they may have failed
     with it. When it suspects one, it alerts the other observers. So all notice a failure at nearly the same time.
@@ -303,16 +317,20 @@ class FailureDetector:
         if neighbour.has_left:
             return
         neighbour.heard_at = self.state.now
-        if neighbour.asked_by:
-            alive = neighbour.alive
-            refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
-            self._proposals.refute(neighbour.asked_by, refutation)
-            neighbour.asked_by = ()
         neighbour.is_disconnected = False
         neighbour.ask_at = FOREVER
         neighbour.probe = None
         neighbour.is_suspect = False
         self._clear(neighbour, neighbour.alive, "it is responding again")
+        self._vouch_for(neighbour)
+
+    def _vouch_for(self, neighbour: Neighbour) -> None:
+        """Tell the leaders that have asked about the neighbour, or have this node's accusation, that it is alive."""
+        if neighbour.asked_by:
+            alive = neighbour.alive
+            refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
+            self._proposals.refute(neighbour.asked_by, refutation)
+            neighbour.asked_by = ()
         if neighbour.is_accused and not neighbour.is_lossy:
             neighbour.is_accused = False
             self._proposals.withdraw(neighbour.alive.node_id)
@@ -349,14 +367,20 @@ class FailureDetector:
             neighbour.is_reported = False
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
 
-    def connection_closed(self, node_id: str) -> None:
+    def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
         """React to a closed connection with the neighbour: ask it at once."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):  # else it was closed as idle
             self._ask_until_heard(neighbour)
+            neighbour.has_hung_up |= is_incoming
 
     def _ask_until_heard(self, neighbour: Neighbour) -> None:
-        if not neighbour.is_disconnected and not neighbour.is_accused:
+        if not neighbour.is_disconnected:
+            neighbour.has_hung_up = False
+        if self._is_busy(neighbour):  # the last probe counts until the next one has an outcome
+            neighbour.is_disconnected = True
+            self.ask(neighbour)
+        elif not neighbour.is_disconnected and not neighbour.is_accused:
             self.check(neighbour)
             neighbour.is_disconnected = True
             neighbour.probe = None
@@ -379,11 +403,14 @@ class FailureDetector:
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
         """Handle a leader's question about a neighbour that was not heard lately."""
+        may_be_busy = self.state.now < self._busy_until(neighbour)
+        if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
+            self.ask(neighbour)  # only a new probe may refute, because the machine may have failed since the last one
         if neighbour.watch is Watch.FAST or neighbour.is_suspect:
             self.shorten_timeout(neighbour.alive.node_id)
         else:  # its silence has meant nothing so far
             self._ask_until_heard(neighbour)
-        if neighbour.watch is not Watch.FAST and leader not in neighbour.asked_by:
+        if (may_be_busy or neighbour.watch is not Watch.FAST) and leader not in neighbour.asked_by:
             neighbour.asked_by += (leader,)
 
     def record_leave(self, left: Left) -> None:
@@ -397,6 +424,20 @@ class FailureDetector:
         if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
             neighbour.probe = outcome
             self.due = self.state.now
+            if self._is_busy(neighbour):
+                self._vouch_for(neighbour)
+                # Few observers repeat the probe, because each probe stays in the listen backlog of a stopped process.
+                if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
+                    neighbour.ask_at = self.state.now + self.timings.suspect_after_s
+
+    def _busy_until(self, neighbour: Neighbour) -> float:
+        """Until when the neighbour's busy limit excuses its silence, provided that its port accepts."""
+        limit_s = self.state.busy_limit_of(neighbour.alive.node_id)
+        return neighbour.heard_at + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
+
+    def _is_busy(self, neighbour: Neighbour) -> bool:
+        is_frozen = neighbour.is_suspect and neighbour.probe is ProbeOutcome.OPEN
+        return is_frozen and self.state.now < self._busy_until(neighbour)
 
     def has_heard_from(self, node_id: str) -> bool:
         """Whether the neighbour was heard within about one interval, and nothing contradicts that."""
@@ -432,6 +473,8 @@ class FailureDetector:
             is_lost_too = is_remote and machine_key(neighbour.alive) == machine
             if neighbour.kind is not NodeKind.CLIENT or (is_lost_too and self.state.own_kind is NodeKind.SERVER):
                 self.check(neighbour)
+            if is_lost_too and neighbour.ask_at == FOREVER and self._is_busy(neighbour):
+                neighbour.ask_at = self.state.now + neighbour.poll_after_s
 
     def shorten_timeout(self, node_id: str) -> None:
         """Give a neighbour less time, because a leader asks about it and this node does not hear it either."""
@@ -493,7 +536,8 @@ class FailureDetector:
 
     def _count_silent(self) -> int:
         now = self.state.now
-        return sum(1 for each in self._monitored() if each.heard_at < now - each.timings.suspect_after_s)
+        silent = (each for each in self._monitored() if each.heard_at < now - each.timings.suspect_after_s)
+        return sum(1 for each in silent if not self._is_busy(each))
 
     def _timeout_factor(self, silent: int) -> float:
         """The factor for the timeouts, which grows with the signs that this node itself is at fault."""
@@ -507,7 +551,7 @@ class FailureDetector:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
-            return neighbour.heard_at + frozen_after_s * factor
+            return max(neighbour.heard_at + frozen_after_s * factor, self._busy_until(neighbour))
         if neighbour.has_gaps:
             factor *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
         return neighbour.heard_at + neighbour.timings.accuse_after_s * factor

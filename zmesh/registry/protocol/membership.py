@@ -102,6 +102,7 @@ class Membership:
         self.records = self.records_type(self.state, record)
         self.state.own_kind = kind_in(record)
         self.state.kind_of = self.records.kind_of
+        self.state.busy_limit_of = self.records.busy_limit_of
         self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
         self._merger = ViewMerger(self.state, self._detector, self._self_state)
         self._rulings = self.rulings_type(self.state, self._detector, rulings, lambda drop: self._install([], drop, ""))
@@ -150,6 +151,13 @@ class Membership:
         """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""
         neighbour = self._detector.get(node_id)
         return neighbour.heard_at if neighbour is not None and neighbour.is_monitored else None
+
+    def may_be_busy(self, node_id: str) -> bool:
+        """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread."""
+        neighbour = self._detector.get(node_id)
+        if neighbour is not None and (neighbour.seems_gone or neighbour.probe is ProbeOutcome.SILENT):
+            return False
+        return node_id in self.view.members and self.records.busy_limit_of(node_id) > 0
 
     def needs_connection(self, node_id: str) -> bool:
         """Whether the connection to this node must stay open while it is idle: its end shows that a process ended."""
@@ -250,11 +258,11 @@ class Membership:
         self._detector.port_probed(node_id, outcome)
         return self._end()
 
-    def disconnected(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+    def disconnected(self, now: float, node_id: str, *, is_incoming: bool = False) -> Sequence[MembershipEffect]:
         """Process a closed connection with that node. The node may be gone, so it is asked at once."""
         self.begin(now)
         if not self.left:
-            self._detector.connection_closed(node_id)
+            self._detector.connection_closed(node_id, is_incoming=is_incoming)
         return self._end()
 
     def check(self, now: float, node_id: str) -> Sequence[MembershipEffect]:

@@ -25,9 +25,9 @@ from zmesh.functions.jobs.workers.rate_limiter import RateLimiter
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.functions.jobs.workers.scheduler import Scheduler
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
+from zmesh.state.protocol.kv_store import RENEWALS, KeyValue, Put, Txn
 
-LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
+LEASE_S: Final = 60.0  # at least; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
 PRUNE_INTERVAL_S: Final = 3600.0
 LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
@@ -215,7 +215,9 @@ class Worker:
         while self._should_be_registered():
             lease_lost = asyncio.Event()
             self._lease_lost = lease_lost
-            grant = partial(strong.grant, LEASE_S, lost=lease_lost.set)
+            # The lease must outlast the busy limit even if the process becomes busy just before a renewal.
+            lease_s = max(LEASE_S, await self._processes.own_busy_limit_s() * RENEWALS / (RENEWALS - 1))
+            grant = partial(strong.grant, lease_s, lost=lease_lost.set)
             self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
             if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
                 strong.held_leases.end_soon(self._lease)
