@@ -74,6 +74,9 @@ class Console:
         self._is_log = is_log
         self._typed_row: Callable[[int], str] | None = None
         self._lock = threading.RLock()
+        if is_log and isinstance(out, io.TextIOWrapper):
+            # The user's code prints to this stream too. Whole lines keep the output of several workers apart.
+            out.reconfigure(line_buffering=True)
 
     def report(self, report: Report) -> None:
         """Write one report."""
