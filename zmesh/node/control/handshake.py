@@ -1066,8 +1066,9 @@ class _EnrolmentAttempt:
             remedy = "start `zmesh-node` on the machine that created the join string, and check its firewalls"
         else:
             remedy = (
-                "open the inviting node's port in its firewalls, or `--advertise` its public address. If it is behind "
-                "a NAT, invite from a reachable machine (`zmesh authority give`)"
+                "only the machine that created the join string can admit others, so check that its node is running. "
+                "If it is, open its port in its firewalls, or `--advertise` its public address. If it is behind a NAT, "
+                "invite from a reachable machine (`zmesh authority give`)"
             )
         return f"this machine was not admitted within {timeout_s:g} s ({tried}): {remedy}"
 
