@@ -16,7 +16,7 @@ import msgspec
 import zmesh
 import zmesh.security
 from zmesh.base.config import nearest
-from zmesh.base.incidents import IncidentLog
+from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import Capability, NodeStatus, now_ms
 from zmesh.base.process.portability import open_descriptors
 from zmesh.base.process.tasks import Tasks
@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 COUNT = Argument("--count", "stop after N lines", "N", whole_number)
 INTERVAL_S: Final = 1.0
 HEADER_EVERY: Final = 20  # lines of ``top``
+READY_WAIT_S: Final = 1.0  # how long ``ready`` waits for an election, or for a replica to open
+READY_POLL_S: Final = 0.2
+REPLICA_TIMEOUT_S: Final = 2.0  # for the process that runs the replica; the probes in deploy/ allow 5 s in all
 
 
 def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
@@ -55,15 +58,58 @@ def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
 
 
 @network_command(
-    "ready", "check whether this machine's node has joined the mesh (for container readiness probes)", needs_node=True
+    "ready", "check whether this machine's node can do its work (for container readiness probes)", needs_node=True
 )
 async def ready(context: CommandContext) -> Reports:
     info = context.network.info()
-    if reason := context.why_not_ready():
+    if reason := context.why_not_ready() or await _lasting_fault(context.network):
         raise NetworkError(f"{info.node_id} is not ready: {reason}")
     others = sum(not node.is_self and not node.is_client for node in context.network.registry.nodes(NodeStatus.ACTIVE))
     line = f"{info.node_id} is in the mesh {info.mesh!r}, with {others} other node{'' if others == 1 else 's'}"
     yield Report("ready", [line], {"node_id": info.node_id, "mesh": info.mesh, "others": others})
+
+
+async def _lasting_fault(network: AgentNetwork) -> str:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + READY_WAIT_S
+    while True:
+        reason = _isolation(network) or await _replica_fault(network)
+        if not reason or clock() >= deadline:
+            return reason
+        await asyncio.sleep(READY_POLL_S)
+
+
+def _is_on_this_machine(network: AgentNetwork, node_id: str) -> bool:
+    return node_id.partition("/")[0] == network.node_id.partition("/")[0]
+
+
+def _isolation(network: AgentNetwork) -> str:
+    """The fault of a worker machine that is alone, or "". A server may be alone, because one has to start first."""
+    nodes = network.registry.nodes()
+    never_votes = network.config.voter is False or any(node.is_self and node.is_ephemeral for node in nodes)
+    is_alone = all(_is_on_this_machine(network, each.node_id) for each in network.registry.records_up())
+    if never_votes and is_alone and not network.info().has_authority:
+        return "it reaches no other machine: check that the servers are running, and run 'zmesh doctor'"
+    return ""
+
+
+async def _replica_fault(network: AgentNetwork) -> str:
+    """Why this machine's Raft replica is unusable, or "". Another process of the machine may run the replica."""
+    from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
+
+    hosts = [each.node_id for each in network.registry.records_up() if each.replicas]
+    node = node_of(network)
+    has_leader = False
+    for host in dict.fromkeys([network.node_id, *(each for each in hosts if _is_on_this_machine(network, each))]):
+        try:
+            activity = await node.activity.of(host, REPLICA_TIMEOUT_S)
+        except NetworkError as error:
+            return f"the process that runs its Raft replica is not responding: {error}"
+        for problem in activity.problems or ():
+            if problem.kind in (IncidentKind.STRONG_FAILED, IncidentKind.STRONG_DAMAGED):
+                return problem.reason or f"{host} reports {problem.kind}"  # a policy may hide the reason
+        has_leader = has_leader or activity.statistics.is_strong_leader or activity.statistics.is_strong_follower
+    return node.state_host.why_not_voting(has_leader=has_leader)
 
 
 @network_command(

@@ -439,6 +439,10 @@ class StateHost:
             return False, ""
         return True, self._runtime.node_id if replica.is_leader else replica.status().leader
 
+    def why_not_voting(self, *, has_leader: bool) -> str:
+        """See ``QuorumMonitor.why_not_voting``."""
+        return self.strong.why_not_voting(has_leader=has_leader) if isinstance(self.strong, StrongService) else ""
+
     def has_majority(self) -> bool | None:
         """See ``MeshStatus``."""
         return self.strong.has_majority if isinstance(self.strong, StrongService) else None

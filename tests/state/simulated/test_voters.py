@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 import zmesh
+from tests.state.test_strong_full_disk import three_voters
 from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, until
@@ -69,6 +70,24 @@ async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: 
     await asyncio.gather(leaving, learner.leave())
     await voter.start()
     assert await voter.call(voter.network.state.strong("plan").get) == b"go"
+
+
+@pytest.mark.parametrize("is_at_once", [False, True])
+@directed
+async def test_a_voter_that_has_just_restarted_gets_the_votes_of_those_that_leave(
+    mesh: DirectedMesh, is_at_once: bool
+) -> None:
+    await three_voters(mesh)
+    staying, *leaving = mesh.nodes
+    await asyncio.sleep(6.0)
+    await staying.leave()
+    await staying.start()
+    await staying.call(staying.network.state.strong("plan").put, b"go")
+    await asyncio.sleep(1.0)
+    if not is_at_once:
+        await leaving.pop().leave()
+    await asyncio.gather(*(node.leave() for node in leaving))
+    assert await staying.call(staying.network.state.strong("plan").get) == b"go"
 
 
 @directed

@@ -13,6 +13,7 @@ from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError, MinorityPartition
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.raft import RaftStatus
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.placement import PlacementCache
@@ -88,6 +89,7 @@ class QuorumMonitor:
         self._members_before: list[str] = []  # the members that were up at the last ``reconcile``
         self._changed_at = self._began_at  # when the members or the voters last changed
         self._has_failed = False  # the last check
+        self._was_led = False  # whether this process has ever known of a leader
         self._check_at = 0.0
         self._is_checking = False
         self._memberless_since = inf  # since when the voters are up, and too few of them hold the store
@@ -226,6 +228,20 @@ class QuorumMonitor:
             "doctor' on their machines: they may be unable to reach each other, or to write their files"
         )
 
+    def why_not_voting(self, *, has_leader: bool) -> str:
+        """Why this machine's voter is of no use, or "". ``has_leader`` says whether a replica here knows the leader.
+
+        After a restart of all machines, waiting for the other voters is no fault: an orchestrator may start the next
+        machine only when this one is ready.
+        """
+        own = [name for name in self.voters if machine_of(name) == machine_of(self._own)]
+        if has_leader or not own:
+            return ""
+        if set(own).isdisjoint(self.members_up()):
+            return f"no process has opened the Raft replica {own[0]}: if this lasts, run 'zmesh doctor'"
+        is_first_up = not self._was_led and self._has_met_all() and not all(map(self.is_up, self.voters))
+        return "" if is_first_up else self.explain()
+
     @property
     def has_majority(self) -> bool | None:
         """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
@@ -273,6 +289,7 @@ class QuorumMonitor:
             self._seen_at = lately | dict.fromkeys(members, now)
         voters = self.voters
         is_led = self._update_voters(records, status, member)
+        self._was_led = self._was_led or is_led
         if members != before or voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()

@@ -526,6 +526,11 @@ class ReplicaLifecycle:
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
             self._missed_until = 0.0
+        if replica is not None and replica.failure:
+            reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
+        elif replica is not None:
+            self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
         self._update_incident()
 
     def _update_incident(self) -> None:

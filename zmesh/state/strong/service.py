@@ -84,7 +84,7 @@ HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that ar
 ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
 ERASE_LATE_S: Final = 30.0  # then it is reported
 STRONG_STORE: Final = "strong store"  # the source of that incident
-LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves
+LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves; the value is its incarnation
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 MAX_NODES_WATCHING_LEADER: Final = 16  # in a larger mesh, all members share the work of sending each change to watchers
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
@@ -300,6 +300,10 @@ class StrongService:
     def has_majority(self) -> bool | None:
         """See ``MeshStatus``."""
         return self._quorum_monitor.has_majority
+
+    def why_not_voting(self, *, has_leader: bool) -> str:
+        """See ``QuorumMonitor.why_not_voting``."""
+        return self._quorum_monitor.why_not_voting(has_leader=has_leader)
 
     def _send_check(self) -> asyncio.Future[bytes]:
         return self._requests.ask_who_leads(max(TIMEOUT_S, self._least_wait_s))
@@ -692,11 +696,11 @@ class StrongService:
         if not self.successors():
             return
         if len(voters) > 1:
-            await StrongValue(self.client, f"{LEAVING_PREFIX}{member}", wait_s).put(b"", ttl_s=LEAVING_S)
+            incarnation = str(self._settings.incarnation).encode()
+            await StrongValue(self.client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
         hesitates_until = self._clock() + HESITATION_S
         while member in voters:
-            announced, _ = await self.client.items(LEAVING_PREFIX, wait_s)
-            leaving = [member, *(item.key.removeprefix(LEAVING_PREFIX) for item in announced)]
+            leaving = [member, *await self._leaving_members(wait_s)]
             staying = [name for name in self._trusted_successors(replica, voters) if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
@@ -710,6 +714,16 @@ class StrongService:
                 self._host.send(member, leader, Service.STRONG, encode_strong(notice))
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
+
+    async def _leaving_members(self, wait_s: float) -> list[str]:
+        """The members that have announced their shutdown, and have not restarted since."""
+        items, _ = await self.client.items(LEAVING_PREFIX, wait_s)
+        announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
+        for record in self._placement.current.member_records():
+            incarnation = announced.get(record.node_id) or b""  # earlier versions announce none
+            if incarnation.isdigit() and int(incarnation) < record.incarnation:
+                del announced[record.node_id]
+        return list(announced)
 
     def _trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
         available = self._available()
