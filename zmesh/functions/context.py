@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
@@ -203,6 +204,7 @@ class PlainCall(Invocation):
             try:
                 return await self.perform(step, step.call)
             except Exception as error:
+                release_locals(error)
                 failures += 1
                 if failures > step.retry_policy.retries or isinstance(error, self._raises):
                     raise

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 from zmesh.base.model import Capability
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee
@@ -102,7 +103,11 @@ class BaseRemote(RemoteFunction):
 
     async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         payload = await self._pack(args, kwargs) if self._signature is None else self._callee.pack(args, kwargs, ())
-        return await self._backend.call(payload)
+        try:
+            return await self._backend.call(payload)
+        except Exception as error:
+            release_locals(error)  # The frames of the request refer to the error, which keeps those of the caller.
+            raise
 
     def _items(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
         return self._backend.stream(partial(self._pack, args, kwargs))

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.model import MessageType
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
 from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
@@ -382,6 +383,9 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         if work is not None:
             self.work = None
             self.on_done(work, self)
+            self.outcome = None, None  # The traceback of an error leads back to this object.
+        else:
+            release_locals(self.outcome[1])
         if self.ended is not None:
             self.ended()
 

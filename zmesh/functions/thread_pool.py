@@ -24,6 +24,7 @@ from weakref import WeakSet
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tracebacks import release_locals
 
 IDLE_S: Final = 10.0  # without a call, after which a thread ends
 OVERDUE_S: Final = 10.0  # for which a thread may keep running after its call was cancelled, before that is reported
@@ -121,6 +122,8 @@ class ThreadCall(msgspec.Struct, eq=False):
         self.has_ended = True
         if not self.future.done():
             self.future.set_result(self.outcome)
+        else:
+            release_locals(self.outcome[1])
         if self.ended is not None:
             self.ended()
 
@@ -170,6 +173,7 @@ class ThreadPool:
     def expect_end(self, call: WorkItem) -> None:
         """Nobody waits for this call any more. Report it if it hangs: callers would only see a busy worker."""
         if call.has_ended:
+            release_locals(call.outcome[1])
             return
         ended = call.ended
         is_overdue = False
@@ -297,6 +301,7 @@ class ThreadPool:
                 self._wake()
             call.run(self.network)
             self.post(call)
+            del call  # The traceback of its error keeps this frame.
 
     def _wait_for_call(self, wakeup: threading.Lock) -> bool:
         """Wait for a call. Returns False if this thread is to end."""

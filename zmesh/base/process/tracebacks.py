@@ -1,8 +1,10 @@
-"""Prepares exceptions for their readers: a traceback without the frames of libraries, and a text that can be sent."""
+"""Prepares the tracebacks and texts of exceptions for their readers, and then frees what their frames hold."""
 
 from __future__ import annotations
 
-from types import TracebackType
+import gc
+from collections.abc import Iterator
+from types import FrameType, TracebackType
 from typing import Final
 
 # modules that do not belong to the user's program
@@ -19,6 +21,41 @@ def own_lines(trace: TracebackType | None) -> TracebackType | None:
     for frame, following in zip(own, [*own[1:], None], strict=False):  # the list is empty for zmesh's own programs
         frame.tb_next = following
     return own[0] if own else None
+
+
+def causes_of(error: BaseException | None) -> Iterator[BaseException]:
+    """An error, and all that have led to it."""
+    seen = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        cause = pending.pop()
+        if cause is not None and id(cause) not in seen:
+            seen.add(id(cause))
+            yield cause
+            pending += [cause.__cause__, cause.__context__]
+            if isinstance(cause, BaseExceptionGroup):
+                pending += cause.exceptions
+
+
+def release_locals(error: BaseException | None) -> None:
+    """Free the local variables of the finished calls that an error and its causes have passed through.
+
+    A frame often refers to its own exception, and a log record may do so too. Large variables would then stay until the
+    cycle collector runs, or longer. Call this after logging, because error trackers read them. Tracebacks stay intact.
+    """
+    cleared = set()
+    for cause in causes_of(error):
+        trace = cause.__traceback__
+        while trace is not None:
+            frame: FrameType | None = trace.tb_frame
+            # CPython tracks a frame only once it has finished. Before Python 3.13, ``traceback.clear_frames`` would
+            # also close a suspended coroutine, such as a background task that has passed its error to a future.
+            while frame is not None and gc.is_tracked(frame) and frame not in cleared:
+                cleared.add(frame)
+                frame.clear()
+                _ = frame.f_locals  # Before Python 3.13, this empties the copy that ``locals()`` has left.
+                frame = frame.f_back
+            trace = trace.tb_next
 
 
 def text_of(error: BaseException) -> str:

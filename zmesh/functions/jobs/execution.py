@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
@@ -184,10 +185,11 @@ class Execution(JobInvocation):
         limit_s = attempt_time_limit(self.record, self._context.settings.time_limit_s)
         timer = self._lifecycle.loop.call_later(limit_s, self._time_out, limit_s) if limit_s else None
         began = self._runtime.clock()
+        outcome: StoredResult | BaseException | None = None
         try:
             self._lifecycle.start()
             try:
-                outcome: StoredResult | BaseException = await self._call_function(data)
+                outcome = await self._call_function(data)
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # it becomes the job's error
                 if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
                     self._lifecycle.stop()  # unless the cancellation comes from there, the worker is being closed
@@ -199,6 +201,9 @@ class Execution(JobInvocation):
             if timer is not None:
                 timer.cancel()
             self.close()
+            if isinstance(outcome, BaseException):
+                release_locals(outcome)
+            del outcome  # The traceback of an error keeps this frame.
         if self._claim.store_error is not None:
             raise self._claim.store_error
 

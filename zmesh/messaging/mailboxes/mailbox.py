@@ -24,6 +24,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
 from zmesh.base.model import AgentMessage, Overflow
 from zmesh.base.process.timers import Timers
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.errors import HandledElsewhere, PeerLost
 from zmesh.messaging.context import NodeContext
@@ -539,6 +540,7 @@ class Mailbox:
                 exc_info=error,
             )
             self._failures.cancelled(batch, message, work)
+        release_locals(error)
 
     def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
         """Handle the cancellation of a handler, or of something that it awaited, or the end of the program."""
@@ -548,6 +550,7 @@ class Mailbox:
             self._failures.cancelled(batch, message, work)
         else:
             self._failures.failed(batch, message, error)
+        self._starter.call_soon(release_locals, error)  # By then, the task that keeps the error has ended.
         if work.task is not None:
             self._finished(batch, work)
             raise error

@@ -129,20 +129,6 @@ def restore_error(data: bytes, function: object, on_missing: Callable[[str], Non
     return _Rebuilder(function, on_missing).rebuild(msgspec.msgpack.decode(data, type=RecordedError))
 
 
-def causes_of(error: BaseException) -> Iterator[BaseException]:
-    """An error, and all that have led to it."""
-    seen = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        cause = pending.pop()
-        if cause is not None and id(cause) not in seen:
-            seen.add(id(cause))
-            yield cause
-            pending += [cause.__cause__, cause.__context__]
-            if isinstance(cause, BaseExceptionGroup):
-                pending += cause.exceptions
-
-
 # -- recording ---------------------------------------------------------------------------------------------------------
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeGuard
 import msgspec
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
 from zmesh.functions.context import Invocation, Question
@@ -168,6 +169,7 @@ class StepOperation(Work):
                 try:
                     return await self._call(scope)
                 except Exception as error:
+                    release_locals(error)
                     if is_store_outage(error):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                         async with attempt.slot.waiting():

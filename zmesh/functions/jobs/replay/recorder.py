@@ -7,8 +7,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.process.tracebacks import causes_of
 from zmesh.functions.jobs.replay.attempt import AttemptContext
-from zmesh.functions.jobs.replay.errors import causes_of
 from zmesh.functions.jobs.replay.history import (
     BY_CANCEL,
     LISTED,

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.jobs.replay.attempt import AttemptContext
@@ -274,7 +275,10 @@ class Scope:
         if entry is None or entry.outcome is EntryOutcome.RESULT:
             return value
         self._note_failure(operation, value, entry.ended, entry.outcome)
-        raise value
+        try:
+            raise value
+        finally:
+            del value  # Its traceback keeps this frame.
 
     async def _await_name(self, operation: Work) -> None:
         """If the history has namesakes of another origin, the driver decides whether the operation is one of them."""
@@ -503,6 +507,7 @@ class Scope:
         self._note_failure(operation, error, position, EntryOutcome.ABANDONED)
 
     def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
+        release_locals(error)
         self._recorder.note_failure(error, position, outcome)
         if operation.kind is OperationKind.STEP:
             if operation.namesakes is None:

@@ -16,6 +16,7 @@ from functools import partial
 from types import CoroutineType, FrameType
 from typing import Any, Final
 
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
 from zmesh.functions.jobs.replay.timing.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
@@ -156,16 +157,23 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
             self._unstarted = None
         try:
             return self._coroutine.send(value)
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise_as_failure(error)
+        except BaseException as error:
+            self._on_end(error)
             raise
 
     def throw(self, *thrown: Any) -> Any:
         try:
             return self._coroutine.throw(*thrown)
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise_as_failure(error)
+        except BaseException as error:
+            self._on_end(error)
             raise
+
+    @staticmethod
+    def _on_end(error: BaseException) -> None:
+        if not isinstance(error, StopIteration):  # The frames of ``send`` and ``throw`` lead back to the error.
+            asyncio.get_running_loop().call_soon(release_locals, error)
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            raise_as_failure(error)
 
     def close(self) -> None:
         self._coroutine.close()
