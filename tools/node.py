@@ -276,7 +276,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
         agents = [echo, *await stack.enter_async_context(running(network, program.application, stop))]
         if stop.is_set:
             return None
-        supervisor = _supervisor(network, program)
+        supervisor = _supervisor(network, program, echo)
         why_not_ready = supervisor.why_not_ready if supervisor is not None else str
         await stack.enter_async_context(serving_commands(network, echo, why_not_ready=why_not_ready))
         gateways = await _open_gateways(network, program, stack)
@@ -333,12 +333,13 @@ async def _run_until_stopped(
     return joining.result() if not joining.cancelled() else None
 
 
-def _supervisor(network: AgentNetwork, program: _Program) -> Supervisor | None:
+def _supervisor(network: AgentNetwork, program: _Program, echo: Agent) -> Supervisor | None:
     if not program.settings.has_workers:
         return None
     from zmesh.tools.workers.supervisor import Supervisor  # 'zmesh-node --help' does not import the library
 
-    return Supervisor(network, program.settings, program.log, program.stop, has_prompt=_has_prompt(program.console))
+    has_prompt = _has_prompt(program.console)
+    return Supervisor(network, echo, program.settings, program.log, program.stop, has_prompt=has_prompt)
 
 
 async def _report_workers_ready(

@@ -9,5 +9,5 @@ a fork server that has imported zmesh, but no user code: they start quickly, and
 - ``channel``: the messages between the supervisor and a worker.
 - ``fork_server``: the program that forks workers, and reports their exits.
 - ``worker``: the program of a worker.
-- ``reloader``: watches the source files for ``--reload``.
+- ``reloader``: watches the source files for ``--reload``, and follows a link to the current release.
 """

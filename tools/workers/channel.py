@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from zmesh.tools.framework.options import NodeSettings
+from zmesh.tools.workers.reloader import WorkingDirectory
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 MAX_TEXT_CHARS: Final = 100_000  # of an error or a traceback
@@ -32,6 +33,7 @@ class Load(_Message, frozen=True):
     settings: NodeSettings  # of the worker's own node
     label: str  # its short name in the log
     shares_prompt: bool  # the supervisor shows a prompt on the same terminal
+    directory: WorkingDirectory
 
 
 class Join(_Message, frozen=True):
@@ -71,6 +73,10 @@ class Drained(_Message, frozen=True):
     pass
 
 
+class ShutdownCode(_Message, frozen=True):
+    is_running: bool
+
+
 class FatalError(_Message, frozen=True):
     """The worker is about to exit with an error."""
 
@@ -84,7 +90,7 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | FatalError | Exited
+Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | FatalError | Exited
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zmesh.tools.hash_seed import variables_for
+from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
 
@@ -83,6 +84,7 @@ class WorkerProcess:
         self.failure: FatalError | None = None
         self.is_drained = False
         self.is_stopping = False
+        self._runs_shutdown_code = False
         self.has_exited = False
         self._exit_code: int | None = None  # unknown if the fork server has died
         self._unsent = [channel.encode(load)]
@@ -139,6 +141,8 @@ class WorkerProcess:
                 self.ready = message
             case Drained():
                 self.is_drained = True
+            case channel.ShutdownCode(is_running):
+                self._runs_shutdown_code = is_running
             case FatalError():
                 self.failure = message
             case Exited(code):
@@ -181,6 +185,13 @@ class WorkerProcess:
         self.is_stopping = True
         self.send(Stop(skips_grace_period))
         self._interrupt_import()
+
+    async def wait_for_quick_exit(self, step_s: float) -> None:
+        """Wait for the user's shutdown code, but only ``step_s`` for it to begin, and for the exit after it."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._until(lambda: self._runs_shutdown_code), step_s)
+            await asyncio.wait_for(self._until(lambda: not self._runs_shutdown_code), STOP_MARGIN_S)
+            await asyncio.wait_for(self.wait_until_exited(), step_s)
 
     def _interrupt_import(self) -> None:
         """A worker reads no messages while it imports the user's code, which can take minutes."""

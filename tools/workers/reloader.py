@@ -1,15 +1,52 @@
-"""Watches the user's source files for ``zmesh-node --reload``, with watchfiles."""
+"""Finds the user's new code: behind a switched link, or by watching the source files for ``--reload``."""
 
 from __future__ import annotations
 
 import importlib.util
+import os
+import stat
+import sys
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import NamedTuple
 
 from zmesh.base.config import user_path
 from zmesh.base.extras import install_advice
 from zmesh.errors import ConfigurationError
+
+
+class WorkingDirectory(NamedTuple):
+    """The supervisor's working directory. The paths are bytes, because they need not be valid UTF-8."""
+
+    resolved: bytes
+    linked: bytes  # the path through a link that a deployment may switch, if there is one
+
+    @classmethod
+    def find(cls) -> WorkingDirectory:
+        """A shell keeps the link in ``PWD``. systemd does not, so this also looks for a link named ``current``."""
+        here = Path.cwd()
+        candidates = [here / os.environ.get("PWD", "")]
+        for parent in here.parents:
+            with suppress(OSError, ValueError):
+                if not parent.stat().st_mode & stat.S_ISVTX:  # anybody can create a link in /tmp
+                    candidates.append(parent / "current" / here.relative_to(os.path.realpath(parent / "current")))
+        links = (path for path in candidates if path != here and os.path.realpath(path) == str(here))
+        return cls(bytes(here), bytes(next(links, here)))
+
+    def enter(self) -> None:
+        """Move a worker and its import path to where the link leads now. Raises ``ConfigurationError``."""
+        resolved, linked = map(os.fsdecode, self)
+        if linked == resolved:
+            return
+        try:
+            os.chdir(linked)
+        except OSError as error:
+            raise ConfigurationError(f"cannot enter {linked}: {error.strerror}. Point the link at a release") from None
+        for index, entry in enumerate(map(Path, sys.path)):
+            if entry.is_relative_to(resolved) and not entry.is_relative_to(sys.prefix):  # installed packages stay
+                sys.path[index] = str(Path.cwd() / entry.relative_to(resolved))
 
 
 def check_installed() -> None:

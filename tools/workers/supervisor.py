@@ -8,14 +8,16 @@ import dataclasses
 import logging
 import zlib
 from collections.abc import Iterable
+from functools import partial
 from itertools import count
 from typing import Final
 
-from zmesh import AgentNetwork, IncidentKind
+from zmesh import Agent, AgentNetwork, IncidentKind
 from zmesh.base.config import parse_advertised, parse_listen
 from zmesh.coordinator.coordination import add_drainable
 from zmesh.errors import ConfigurationError
 from zmesh.node.network import node_of
+from zmesh.registry.agent_index import RELOADING_KEY
 from zmesh.tools.framework.console import Report, print_error
 from zmesh.tools.framework.options import NodeSettings, keystore_of
 from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
@@ -25,7 +27,7 @@ from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
-from zmesh.tools.workers.reloader import changed_files, source_directories
+from zmesh.tools.workers.reloader import WorkingDirectory, changed_files, source_directories
 
 FIRST_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
@@ -33,6 +35,8 @@ STABLE_S: Final = 30.0  # a worker that has served for this long has left its cr
 CRASH_LOOP_EXITS: Final = 3  # in a row
 KILL_MARGIN_S: Final = STOP_MARGIN_S + 2.0  # after the grace period; a worker's own watchdog says where it hangs
 HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
+RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on their way to an old worker
+RELOAD_STEP_S: Final = 0.7  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
@@ -61,9 +65,18 @@ class Supervisor:
     """
 
     def __init__(
-        self, network: AgentNetwork, settings: NodeSettings, log: NodeLog, stop: StopRequest, *, has_prompt: bool
+        self,
+        network: AgentNetwork,
+        echo: Agent,
+        settings: NodeSettings,
+        log: NodeLog,
+        stop: StopRequest,
+        *,
+        has_prompt: bool,
     ) -> None:
         self._network = network
+        self._echo = echo
+        self._directory = WorkingDirectory.find()
         self._settings = settings
         self._log = log
         self._stop = stop
@@ -123,6 +136,8 @@ class Supervisor:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
                     await self._restart()
+                    if not self._stop.restart.is_set():
+                        self._echo.metadata.pop(RELOADING_KEY, None)
         except* ConfigurationError as failures:
             raise failures.exceptions[0] from None
 
@@ -144,7 +159,7 @@ class Supervisor:
 
     def _spawn(self, number: int) -> WorkerProcess:
         name = f"{self._prefix}{number}"
-        load = Load(self._worker_settings(name, number), name.partition("/")[2], self._has_prompt)
+        load = Load(self._worker_settings(name, number), name.partition("/")[2], self._has_prompt, self._directory)
         worker = WorkerProcess(number, name, load)
         self._processes[worker] = asyncio.ensure_future(self._watch(worker))
         return worker
@@ -182,8 +197,14 @@ class Supervisor:
         await worker.wait_until_loaded()
         self._has_loaded = True
         worker.send(Join(self._is_drained, is_replacement))
+        await self._wait_until_announced(worker, must_be_healthy=is_replacement)
+        self._announced.add(worker)
+        self._last_traceback = ""
+        self._report("worker_started", worker, "is ready")
+
+    async def _wait_until_announced(self, worker: WorkerProcess, *, must_be_healthy: bool) -> None:
         ready = await worker.wait_until_ready()
-        announcing = asyncio.ensure_future(self._wait_for_agents(worker, ready, must_be_healthy=is_replacement))
+        announcing = asyncio.ensure_future(self._wait_for_agents(worker, ready, must_be_healthy=must_be_healthy))
         exiting = asyncio.ensure_future(worker.wait_until_exited())
         try:
             await asyncio.wait((announcing, exiting), return_when=asyncio.FIRST_COMPLETED)
@@ -192,9 +213,6 @@ class Supervisor:
             await cancelled(exiting)
         if worker.has_exited:
             raise WorkerFailed
-        self._announced.add(worker)
-        self._last_traceback = ""
-        self._report("worker_started", worker, "is ready")
 
     async def _wait_for_agents(self, worker: WorkerProcess, ready: Ready, *, must_be_healthy: bool) -> None:
         registry = self._network.registry
@@ -254,7 +272,15 @@ class Supervisor:
             await cancelled(self._keepers.pop(number))
             retired.append(self._workers.pop(number))
             self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=retired[-1].name)
-        await self._stop_workers(retired)
+        stop = self._stop_for_reload if self._settings.reload else partial(self._stop_worker, skips_grace_period=False)
+        await asyncio.gather(*(stop(worker) for worker in retired if not worker.has_exited))
+
+    async def _stop_for_reload(self, worker: WorkerProcess) -> None:
+        worker.request_stop()
+        await asyncio.sleep(RELOAD_GRACE_S)
+        worker.request_stop(skips_grace_period=True)
+        await worker.wait_for_quick_exit(node_of(self._network).plane.runtime.with_min_wait(RELOAD_STEP_S))
+        await self._await_exit(worker, 0, "delayed the reload: killed")
 
     async def _stop_workers(self, workers: Iterable[WorkerProcess], *, skips_grace_period: bool = False) -> None:
         running = [worker for worker in workers if not worker.has_exited]
@@ -264,9 +290,11 @@ class Supervisor:
         worker.request_stop(skips_grace_period=skips_grace_period)
         has_grace = worker.ready is not None and not skips_grace_period
         timeout_s = self._network.config.grace_period_s + KILL_MARGIN_S if has_grace else HURRIED_STOP_S
+        await self._await_exit(worker, timeout_s, f"did not stop within {timeout_s:g} s: killed")
+
+    async def _await_exit(self, worker: WorkerProcess, timeout_s: float, kill_reason: str) -> None:
         if await worker.kill_after(timeout_s):
-            reason = f"did not stop within {timeout_s:g} s: killed"
-            self._report("worker_stopped", worker, reason, logging.WARNING, reason=reason)
+            self._report("worker_stopped", worker, kill_reason, logging.WARNING, reason=kill_reason)
         elif worker.ready is not None and worker.has_failed:
             reason = worker.exit_reason
             self._report("worker_stopped", worker, f"did not stop cleanly: it {reason}", logging.WARNING, reason=reason)
@@ -323,6 +351,7 @@ class Supervisor:
 
     async def _replace_all(self) -> bool:
         """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
+        self._echo.metadata[RELOADING_KEY] = self._prefix  # callers on all nodes wait for the new workers
         workers = [self._spawn(number) for number in range(1, self._count + 1)]
         for worker in workers:
             try:
@@ -336,7 +365,14 @@ class Supervisor:
         await self._retire(self._workers)
         for worker in workers:
             self._keep(worker)
+        await unless(self._stop.restart, self._wait_until_known(workers))
         return True
+
+    async def _wait_until_known(self, workers: Iterable[WorkerProcess]) -> None:
+        for worker in workers:
+            with contextlib.suppress(WorkerFailed):
+                await self._wait_until_announced(worker, must_be_healthy=False)
+        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
 
     # -- the log -------------------------------------------------------------------------------------------------------
 

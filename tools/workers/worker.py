@@ -80,6 +80,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
         console.keep_below(lambda _columns: "")  # each line first erases the prompt
     log = NodeLog(console, settings.log_level, load.label)
     with log.capturing():
+        load.directory.enter()
         with _fresh_imports():
             application = load_application(settings.agent)
         fixed = [each for each in application.definitions if each.agent_id is not None]
@@ -158,6 +159,8 @@ class WorkerNode:
             writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
             await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
             await finish_running_work(network, self._stop)
+            _report_shutdown_code(writer, is_running=True)
+        _report_shutdown_code(writer, is_running=False)
 
     async def _greet_other_nodes(self) -> None:
         """A node that answers knows this worker, and can call it when the old one stops."""
@@ -181,6 +184,11 @@ class WorkerNode:
         while await self._network.drain(DRAIN_STEP_S):
             pass
         writer.write(channel.encode(Drained()))
+
+
+def _report_shutdown_code(writer: asyncio.StreamWriter, *, is_running: bool) -> None:
+    if not writer.is_closing():  # the supervisor may have been killed
+        writer.write(channel.encode(channel.ShutdownCode(is_running)))
 
 
 @contextlib.asynccontextmanager

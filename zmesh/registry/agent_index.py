@@ -15,6 +15,8 @@ NAMED_IDLERS: Final = 5  # agents that one error message names
 MAX_CACHED_GROUPS: Final = 4096  # groups whose queues are cached
 Entry = tuple[int, str, bool, int]  # agent id, node id, healthy, weight
 Key = TypeVar("Key", bound=Hashable)
+# In the metadata of a supervisor's agent, while it replaces all its workers. The value is the prefix of their names.
+RELOADING_KEY = "zmesh.reloading"
 
 
 class AgentIndex:
@@ -35,6 +37,7 @@ class AgentIndex:
         self._queued: dict[tuple[str, str], list[Entry]] = {}
         self._queues_of: dict[str, list[tuple[str, str]]] = {}  # a cache, by the name of a group
         self._last_resort: str | None = None  # a node id
+        self.reloads: dict[str, str] = {}  # the values of ``RELOADING_KEY``, by node id
 
     def use_as_last_resort(self, node_id: str) -> None:
         """Choose this node's agents if no others have a capability, even though the node takes no work."""
@@ -64,6 +67,8 @@ class AgentIndex:
 
     def _list(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
+        if RELOADING_KEY in agent.metadata:
+            self.reloads[node_id] = agent.metadata[RELOADING_KEY]
         for capability in agent.capabilities:
             insort(self._capable.setdefault(capability, []), entry)
         for queue in agent.queues:
@@ -72,6 +77,8 @@ class AgentIndex:
 
     def _unlist(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
+        if RELOADING_KEY in agent.metadata:
+            self.reloads.pop(node_id, None)
         for capability in agent.capabilities:
             _remove(self._capable, capability, entry)
         for queue in agent.queues:

@@ -17,6 +17,7 @@ RECOUNT_S: Final = 0.25  # between two counts of the expected nodes
 POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
 POLL_SHARE: Final = 0.1  # of the time since the start, if that is longer: the machine may be starting many nodes
 MAX_POLL_INTERVAL_S: Final = 0.5
+MAX_RELOAD_S: Final = 30.0  # of one wait for a reload, whose startup code may hang
 
 
 class InitialSync:
@@ -56,7 +57,13 @@ class InitialSync:
         self._are_met = False
         self._gossiped_at = 0.0  # when the nodes that were met should have named all others; 0 if none were met
         self._unreported: set[str] | None = None  # the nodes that those that were met have named
-        self.is_synced = False  # the result of ``is_complete`` at the last ``wait_for_agent``, for hot paths
+        self._was_complete = False  # at the last ``wait_for_agent``
+        self._reloads = registry.table.index.reloads
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether a hot path can skip ``wait_for_agent``."""
+        return self._was_complete and not self._reloads
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
@@ -122,8 +129,20 @@ class InitialSync:
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
+        ends_at = self._clock() + timeout_s
         await self._wait(lambda: self._is_known(to) or self.is_complete(), timeout_s)
-        self.is_synced = self.is_complete()
+        self._was_complete = self.is_complete()
+        await self.wait_for_reload(to, ends_at - self._clock())
+
+    async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
+        """While a supervisor replaces all its workers, wait until the agent is known: a new worker may serve it."""
+        await self._wait(lambda: not self._is_reloading() or self._is_known(to), min(timeout_s, MAX_RELOAD_S))
+
+    def _is_reloading(self) -> bool:
+        """The workers themselves must not wait, because the reload waits for them."""
+        own = self._registry.table.own
+        prefixes = tuple(prefix for node_id, prefix in self._reloads.items() if self._registry.is_alive(node_id))
+        return bool(prefixes) and own is not None and not own.record.node_id.startswith(prefixes)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Wait until the condition is true. Not only the registry's changes can make it true."""

@@ -60,6 +60,7 @@ from zmesh.gateway.services.functions import (
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
+from zmesh.node.network import node_of
 from zmesh.security import Act
 
 Seconds = Annotated[float, Meta(gt=0)]
@@ -265,6 +266,8 @@ async def request(request: Request, params: RequestParams) -> Response:
     network = gateway_of(request).network
     caller = caller_of(request)
     agent = await gateway_of(request).agent_of(caller)
+    timeout_s = params.timeout_s or network.config.request_timeout_s
+    await node_of(network).initial_sync.wait_for_reload(to, timeout_s)  # the response's form depends on the worker
     payload = for_request(network, to, payload)
     name = function_at(network, to)
     if name is not None and is_json(payload):
@@ -275,7 +278,6 @@ async def request(request: Request, params: RequestParams) -> Response:
                 if wants_events:
                     return await event_stream(request, events)
                 return await json_lines_stream(request, events)
-    timeout_s = params.timeout_s or network.config.request_timeout_s
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
     if name is None:
         options["encoding"] = _encoding_of(request, payload)
