@@ -113,7 +113,8 @@ class WorkerNode:
     async def run(self, supervisor: socket.socket) -> None:
         """Serve until the supervisor says so, or is gone. Raises ``NetworkError``."""
         self._stop.attach()
-        direct_descriptors.add(supervisor.fileno())
+        descriptor = supervisor.fileno()
+        direct_descriptors.add(descriptor)
         reader, writer = await asyncio.open_unix_connection(sock=supervisor, limit=channel.MAX_LINE_BYTES)
         reading = asyncio.ensure_future(self._read_orders(reader))
         try:
@@ -123,7 +124,7 @@ class WorkerNode:
         finally:
             await self._network.leave_network()
             await cancelled(reading)
-            direct_descriptors.discard(writer.get_extra_info("socket").fileno())
+            direct_descriptors.discard(descriptor)
             writer.close()
 
     async def _read_orders(self, reader: asyncio.StreamReader) -> None:
