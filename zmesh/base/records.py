@@ -164,7 +164,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
     places_by_machine: bool = False  # without a placement epoch, it places shards on one node of each machine
     supports_observers: bool = False  # it serves observers of groups, and answers AskTopics
-    busy_limit_s: Count = 0  # how long it may be silent while its port accepts; 0 if it serves no functions
+    busy_limit_s: Count = 0  # how long it may be silent while its port accepts, if it ``serves_functions``
+    serves_functions: bool = False  # or has done so: calls and jobs may outlast their function's agent
 
     @property
     def is_truncated(self) -> bool:
@@ -197,6 +198,7 @@ class RecordChanges(TypedDict, total=False):
     strong_group: bytes
     replicas: tuple[str, ...]
     busy_limit_s: int
+    serves_functions: bool
 
 
 class Contact(Struct, array_like=True, frozen=True):

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
 
 from zmesh.coordinator.partitions import CHECK_INTERVAL_S, Partitions
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
-
-ANNOUNCEMENT_POLL_S: Final = 0.001
 
 
 class ProcessDirectory:
@@ -42,12 +39,9 @@ class ProcessDirectory:
         """The name of this process."""
         return f"{self._runtime.node_id} {self._runtime.incarnation}"
 
-    async def own_busy_limit_s(self) -> float:
-        """Wait until this node has announced its busy limit, which it does just after it serves its first function."""
-        own = self._registry.table.nodes[self._runtime.node_id]
-        while not own.record.busy_limit_s:  # noqa: ASYNC110  # no event marks the announcement
-            await asyncio.sleep(ANNOUNCEMENT_POLL_S)
-        return own.record.busy_limit_s
+    def own_busy_limit_s(self) -> float:
+        """How long other nodes wait for this process while it is silent. See ``NodeRecord.busy_limit_s``."""
+        return self._registry.table.nodes[self._runtime.node_id].record.busy_limit_s
 
     def is_gone(self, process: str) -> bool:
         """Whether a process counts as dead, or its node has restarted.

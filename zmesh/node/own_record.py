@@ -73,6 +73,7 @@ class OwnRecord:
             voter_preference=_voter_preference_of(self._config, self.current),
             voter_count=self._config.voter_count or 0,
             replicas=(),
+            busy_limit_s=_busy_limit_s(self._config.hang_timeout_s or inf),
         )
         record = replace(
             record,
@@ -92,8 +93,9 @@ class OwnRecord:
     def change(self, **changes: Unpack[RecordChanges]) -> None:
         """Change fields of the record, and announce the new version."""
         changes.setdefault("agents", self._agent_records())  # a change of the agents may be waiting to be announced
-        if not self.current.busy_limit_s and any(DESCRIPTION_HASH_KEY in each.metadata for each in changes["agents"]):
-            changes["busy_limit_s"] = _busy_limit_s(self._config.hang_timeout_s or inf)
+        serves_functions = any(DESCRIPTION_HASH_KEY in agent.metadata for agent in changes["agents"])
+        if serves_functions and not self.current.serves_functions:
+            changes["serves_functions"] = True
             self._plane.runtime.timers.on_fire.append(self._extend_busy_limit)
         announced = changes.copy()
         announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_starting(agent.agent_id))

@@ -157,7 +157,8 @@ class Membership:
         neighbour = self._detector.get(node_id)
         if neighbour is not None and (neighbour.seems_gone or neighbour.probe is ProbeOutcome.SILENT):
             return False
-        return node_id in self.view.members and self.records.busy_limit_of(node_id) > 0
+        may_have_limit = self.record_of(node_id) is None or self.records.busy_limit_of(node_id) > 0
+        return node_id in self.view.members and may_have_limit
 
     def needs_connection(self, node_id: str) -> bool:
         """Whether the connection to this node must stay open while it is idle: its end shows that a process ended."""

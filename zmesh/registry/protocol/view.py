@@ -581,11 +581,15 @@ class RecordStore:
         return kind_in(record) if record_hash == alive.record_hash else None
 
     def busy_limit_of(self, node_id: str) -> float:
-        """A node's busy limit in seconds, or 0. An outdated record counts, since a busy node cannot send a new one."""
+        """A node's busy limit in seconds, or 0 if it serves no functions.
+
+        A node whose latest record is missing may serve some: its first job can take the GIL before that is fetched.
+        """
         try:
-            return known_record(self.records[node_id][1]).busy_limit_s
+            record = known_record(self.records[node_id][1])
         except (KeyError, ProtocolViolation):
             return 0.0
+        return record.busy_limit_s if record.serves_functions or node_id in self.wants else 0.0
 
     def put_own(self, record: bytes) -> None:
         """Set this node's own record. Raises ``InternalError`` if it is too large for the other nodes."""

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import counting_on, nodes_of, serve, spawn
+from tests.functions.jobs.test_resuming import Counting, counting_on, nodes_of, serve, spawn
 from tests.support.directed import directed
 
 pytestmark = pytest.mark.computes
@@ -28,6 +28,24 @@ async def test_busy_worker_keeps_its_job_while_new_jobs_go_to_others(mesh, setti
     assert await store.call(job.result) == ["a", "a", "a"]
     assert (await store.call(job.status)).starts == 1
     assert a.incidents("busy_too_long") == []
+
+
+@directed
+async def test_worker_keeps_a_job_that_makes_it_busy_before_others_know_its_functions(mesh):
+    store, a, b = await nodes_of(mesh, "a", "b")
+    counting = Counting()
+    job = await spawn(store, counting.count)
+    await asyncio.sleep(1.0)  # so that no earlier change is about to take the announcement with it
+    await serve(a, counting.count)
+    while not counting.begun:  # noqa: ASYNC110  # ``until`` polls too slowly
+        await asyncio.sleep(0.001)
+    with mesh.paused("a"):
+        await asyncio.sleep(3.0)
+        assert store.network.registry.agents("count") == []
+        await serve(b, counting.count)
+        await serve(await mesh.node("newcomer", voter=False), counting.count)
+        await asyncio.sleep(15.0)
+    assert await store.call(job.result) == ["a", "a", "a"]
 
 
 @directed

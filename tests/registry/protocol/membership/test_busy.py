@@ -16,7 +16,7 @@ WIDE = pytest.param(11, 3, marks=pytest.mark.slow)
 def make_busy(mesh: Machines, names: list[str], for_s: float) -> None:
     """Announce a busy limit for these nodes, pause them, and check that they are still members after ``for_s``."""
     for name in names:
-        record = replace(decode_record(mesh.record_of(name)), busy_limit_s=LIMIT_S)
+        record = replace(decode_record(mesh.record_of(name)), busy_limit_s=LIMIT_S, serves_functions=True)
         mesh.world.hosts[name].call(mesh.node(name).update, encode_record(record))
     mesh.world.run_for(3.0)
     for name in names:
