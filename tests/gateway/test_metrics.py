@@ -65,6 +65,7 @@ async def test_messages_delays_and_losses_are_counted(tmp_path: Path) -> None:
         assert found["zmesh_messages_delivered_total"] == before.messages_delivered
         assert found["zmesh_nodes active"] == 2
         assert found["zmesh_peers_connected"] == 1
+        assert 1 <= found["zmesh_overload_ratio"] <= 10
         assert found["zmesh_disk_free_bytes"] > 0
         assert found["zmesh_messages_lost_total expired"] == 0
         await a.register_agent(8)  # a node at rest has no timer that could be late
