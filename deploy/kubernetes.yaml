@@ -39,6 +39,8 @@ spec:
       containers:
         - name: node
           image: zmesh-node
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
           env:
             - {name: ZMESH_DISCOVER, value: "dns://zmesh"}
             - {name: ZMESH_MDNS, value: "0"}
@@ -59,15 +61,15 @@ spec:
           requests:
             storage: 2Gi
 ---
-# Servers that stay. With the founder, they are the voters of the Raft store.
+# Servers that stay. With the founder, they are the three voters of the Raft store.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: zmesh-node
 spec:
   serviceName: zmesh
-  replicas: 3
-  podManagementPolicy: Parallel
+  replicas: 2
+  podManagementPolicy: Parallel # a voter may need the others to become ready again
   selector:
     matchLabels: {app: zmesh, role: node}
   template:
@@ -80,6 +82,8 @@ spec:
       containers:
         - name: node
           image: zmesh-node
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
           env:
             - {name: ZMESH_DISCOVER, value: "dns://zmesh"}
             - {name: ZMESH_MDNS, value: "0"}
@@ -104,6 +108,7 @@ spec:
             storage: 2Gi
 ---
 # Ephemeral machines that run the application. Scale them freely: they never vote, and are forgotten when they are gone.
+# While the founder is down, a new pod cannot join, and is restarted until it can.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -122,6 +127,8 @@ spec:
         - name: worker
           image: zmesh-node
           command: [zmesh-node, --agent, app, --workers, "2"]
+          resources: # adjust these to your application
+            requests: {cpu: 500m, memory: 512Mi}
           env:
             - {name: ZMESH_DISCOVER, value: "dns://zmesh"}
             - {name: ZMESH_MDNS, value: "0"}

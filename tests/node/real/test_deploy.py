@@ -1,21 +1,19 @@
 """The files in ``deploy/``, as far as they can be tried without systemd, Docker and a cluster.
 
-The services of the Compose file run in network namespaces, with their own commands and variables, and a DNS server that
-answers as Docker's does.
+Their commands, variables and volumes are read from the files, and run in the namespaces of ``containers.py``.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import re
+import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -24,15 +22,72 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tests.registry.discovery.servers import dnsmasq_command
-from tests.support.namespaces import Machine, MachineFactory
-from tests.tools.programs import PATIENCE_S, environment, soon, start_node
+from tests.node.real.containers import Container, Engine
+from tests.support.namespaces import MachineFactory
+from tests.tools.programs import PATIENCE_S, run_via_node, soon, start_node
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
 HEALTH_CHECK = json.loads(DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].splitlines()[0])
 IMAGE_VARIABLES = dict(each.split("=", 1) for each in DOCKERFILE.partition("\nENV ")[2].splitlines()[0].split())
-POLL_S = 0.1
+IMAGE = dict(re.findall(r"^(CMD|VOLUME|WORKDIR) (.*)$", DOCKERFILE, re.MULTILINE))
+SERVICES = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
+MANIFEST = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
+UNIT = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "zmesh-node.service").read_text(encoding="utf-8"), re.MULTILINE))
+STOPS = (signal.SIGTERM, signal.SIGKILL, signal.SIGKILL)  # how each run of a deployment ends
+
+# The first process of a container with ``init: true``, which passes signals on.
+INIT = ["sh", "-c", """trap 'kill -TERM $!' TERM; "$@" & wait $!; wait $!""", "init"]
+
+
+@pytest.fixture
+def engine(namespaces: MachineFactory, tmp_path: Path) -> Iterator[Engine]:
+    with ExitStack() as stack:
+        yield Engine(stack, tmp_path)
+
+
+def check_application(container: Container, run: int) -> None:
+    """The function answers, the keys of all earlier runs are there, and libraries can cache files."""
+    assert "Hello Ada" in container.output("zmesh", "call", "greet", "Ada", "--timeout", "60")
+    put = ("zmesh", "state", "put", "--strong", f"run-{run}", "kept")
+    soon(lambda: container.run(*put).returncode == 0, "the store is unavailable")
+    for earlier in range(run):
+        assert container.output("zmesh", "state", "get", "--strong", f"run-{earlier}").strip() == "kept"
+    container.output("sh", "-c", "mkdir -p ~/.cache/models")
+
+
+def check_servers(founder: Container) -> None:
+    """All three servers vote, and no earlier run has left a dead one behind."""
+    soon(lambda: founder.run("zmesh", "raft", "status").stdout.count(" voter ") == 3, "there are no three voters")
+    machines = map(json.loads, founder.run("zmesh", "machines", "--json").stdout.splitlines())
+    assert len([each for each in machines if each["event"] == "machine" and not each["is_ephemeral"]]) == 3
+
+
+@pytest.mark.parametrize("workers", [(), pytest.param(("--workers", "1"), marks=pytest.mark.slow)])
+def test_a_printed_line_reaches_the_log_before_a_crash(tmp_path: Path, workers: tuple[str, ...]) -> None:
+    source = "import os, zmesh\n@zmesh.function\ndef charge() -> None:\n    print('order', 7)\n    os._exit(1)\n"
+    (tmp_path / "app.py").write_text(source)
+    with start_node(tmp_path, "--agent", "app", *workers, more={"PYTHONUNBUFFERED": ""}) as node:
+        node.event("banner")
+        node.write("call charge")
+        assert node.line("order") == "order 7"
+
+
+@pytest.mark.slow
+def test_a_machine_is_not_ready_while_the_process_with_its_replica_is_suspended(tmp_path: Path) -> None:
+    def probe() -> bytes:
+        return run_via_node("ready", "--json", home=tmp_path).stderr
+
+    with start_node(tmp_path, "--name", "desk/store") as store:
+        store.event("banner")
+        assert store.type("state put --strong colour blue")["event"] == "result"
+        with start_node(tmp_path, "--name", "desk") as node:
+            node.event("node_joined")
+            soon(lambda: not probe(), "it is not ready")
+            store.signal(signal.SIGSTOP)
+            assert b"runs its Raft replica is not responding" in probe()
+            store.signal(signal.SIGCONT)
+            soon(lambda: not probe(), "it is not ready again")
 
 
 # -- systemd -----------------------------------------------------------------------------------------------------------
@@ -61,6 +116,37 @@ def test_a_node_notifies_systemd_when_it_is_ready(tmp_path: Path, is_abstract: b
             node.event("banner")
 
 
+def test_the_unit_neither_limits_startup_nor_stops_with_a_killed_worker() -> None:
+    assert (UNIT["TimeoutStartSec"], UNIT["StartLimitIntervalSec"], UNIT["OOMPolicy"]) == ("infinity", "0", "continue")
+
+
+def test_the_unit_outlasts_temporary_failures_and_keeps_its_data(engine: Engine) -> None:
+    mounts = {f"/var/lib/{name}": engine.volume(name) for name in UNIT["StateDirectory"].split()}
+    files = mounts[UNIT["WorkingDirectory"]]
+    (files / "app.py").write_text((DEPLOY / "app.py").read_text() + "open('database').close()\n")
+    variables = dict(each.split("=", 1) for each in UNIT["Environment"].split())
+    variables |= {"ZMESH_AGENT": "app", "ZMESH_LISTEN": "tcp://10.98.0.1:7650"}  # as in /etc/zmesh.env
+    command = [*INIT, *shlex.split(UNIT["ExecStart"])]
+
+    def fails_and_is_restarted(cause: str) -> None:
+        service.start(command, "server")
+        assert service.wait() == 2
+        assert cause in service.log.read_text()
+        assert (UNIT["Restart"], UNIT.get("RestartPreventExitStatus")) == ("on-failure", None)
+
+    for run, stop in enumerate(STOPS):
+        service = engine.create(variables, mounts | {"/opt/zmesh:ro": Path(sys.prefix)}, UNIT["WorkingDirectory"])
+        if run == 0:
+            fails_and_is_restarted("database")
+            (files / "database").touch()
+            fails_and_is_restarted("10.98.0.1")
+        service.machine.run_ip("addr", "add", "10.98.0.1/24", "dev", service.machine.LINK)
+        service.start(command, "server")
+        service.wait_until_ready(["zmesh", "ready"])
+        check_application(service, run)
+        engine.remove([service], stop)
+
+
 # -- Docker ------------------------------------------------------------------------------------------------------------
 
 
@@ -82,108 +168,96 @@ def test_the_image_gets_all_that_the_package_is_made_of(tmp_path: Path) -> None:
     assert list(tmp_path.glob("*.whl"))
 
 
-# The first process of a container with ``init: true``, which passes signals on.
-INIT = """trap 'kill -TERM $!' TERM; "$@" & wait $!; wait $!"""
+def from_image(engine: Engine, variables: dict[str, str], mounts: dict[str, Path], names: list[str]) -> Container:
+    mounts = {"/app:ro": DEPLOY, IMAGE["VOLUME"]: engine.volume()} | mounts
+    return engine.create(IMAGE_VARIABLES | variables, mounts, IMAGE["WORKDIR"], names)
 
 
-class Container:
-    """A service of the Compose file on a machine of its own. Directories take the place of volumes."""
-
-    def __init__(self, machine: Machine, service: Mapping[str, Any], volumes: Mapping[str, Path], names: Path) -> None:
-        self._machine, self._names = machine, names
-        self.command = service.get("command", ["zmesh-node"])
-        for place, volume in volumes.items():
-            volume.mkdir(exist_ok=True)
-            self.command = [part.replace("$$", "$").replace(place, str(volume)) for part in self.command]
-        home, self.log = volumes["/data"] / "zmesh", volumes["/data"] / "log"
-        programs = {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "PYTHONPATH": f"{DEPLOY.parent}:{DEPLOY}",  # the image has ``app.py`` in /app
-            "ZMESH_HOME": str(home),
-            "ZMESH_LISTEN": IMAGE_VARIABLES.get("ZMESH_LISTEN", ""),
-        }
-        self._environment = environment(home, service.get("environment", {}) | programs)
-
-    def _inside(self, command: Sequence[str]) -> list[str]:
-        """``ip netns exec`` gives each program a mount table of its own, so nobody else sees these names."""
-        script = f'mount --bind {self._names} /etc/resolv.conf && exec "$@"'
-        return self._machine.inside(["sh", "-c", script, "sh", *command])
-
-    def start(self) -> subprocess.Popen[bytes]:
-        own_processes = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        command = self._inside([*own_processes, "sh", "-c", INIT, "init", *self.command])
-        with self.log.open("wb") as log:
-            return subprocess.Popen(command, env=self._environment, stdout=log)
-
-    def run(self, *command: str) -> str:
-        """What ``docker compose exec`` prints."""
-        done = subprocess.run(
-            self._inside(command), env=self._environment, capture_output=True, text=True, timeout=PATIENCE_S
-        )
-        return done.stdout
-
-    def wait_for(self, others: int) -> None:
-        """Until the image's health check sees so many other nodes."""
-        deadline = time.monotonic() + PATIENCE_S
-        while f"with {others} other node" not in (said := self.run(*HEALTH_CHECK)):
-            assert time.monotonic() < deadline, f"{others} other nodes were to be there: {said}"
-            time.sleep(POLL_S)
+def compose_up(engine: Engine) -> dict[str, Container]:
+    """Start the services, and return those that keep running once they are healthy."""
+    containers: dict[str, Container] = {}
+    for name, service in SERVICES.items():
+        for other, dependency in service.get("depends_on", {}).items():
+            assert dependency["condition"] != "service_healthy", "a voter may need the others to become healthy"
+            if dependency["condition"] == "service_completed_successfully":
+                assert containers[other].wait() == 0
+        mounts = {each.partition(":")[2]: engine.volume(each.partition(":")[0]) for each in service["volumes"]}
+        aliases = service["networks"]["default"]["aliases"] if "networks" in service else []
+        command = [word.replace("$$", "$") for word in service.get("command", json.loads(IMAGE["CMD"]))]
+        containers[name] = from_image(engine, service.get("environment", {}), mounts, [name, *aliases])
+        containers[name].start([*INIT, *command] if service.get("init") else command)
+    del containers["invitation"]
+    for container in containers.values():
+        container.wait_until_ready(HEALTH_CHECK)
+    return containers
 
 
-def test_the_services_of_the_compose_file_become_a_mesh(namespaces: MachineFactory, tmp_path: Path) -> None:
-    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
-    dns, *machines = namespaces(4)
-    names = tmp_path / "resolv.conf"
-    names.write_text(f"nameserver {dns.ipv4}\n", encoding="ascii")
-    records = [f"--host-record=zmesh,founder,{machines[0].ipv4}"]  # of those who are there when the others ask
-    shared = {"/join": tmp_path / "join"}
-    founder, node, worker = (
-        Container(machine, services[kind], shared | {"/data": tmp_path / f"data-{number}"}, names)
-        for number, (machine, kind) in enumerate(zip(machines, ("founder", "node", "worker"), strict=True))
-    )
-    running = [dns.start([*dnsmasq_command(), *records])]
-    with ExitStack() as stack:
-        stack.callback(_end, running)
-        running.append(founder.start())
-        founder.wait_for(0)
-        invitation = Container(machines[0], services["invitation"], shared | {"/data": tmp_path / "data-0"}, names)
-        founder.run(*invitation.command)
-        running.append(node.start())
-        node.wait_for(1)
-        running.append(worker.start())
-        soon(lambda: "Hello Ada" in founder.run("zmesh", "call", "greet", "Ada"), "the worker does not answer")
-        assert founder.run("zmesh", "machines").count("ephemeral") == 1
-        soon(lambda: _ports(founder) >= {7650, 7660, 7670}, "the workers are not at the ports that a firewall opens")
-        for program in running[1:]:
-            (first,) = Path(f"/proc/{program.pid}/task/{program.pid}/children").read_text("ascii").split()
-            os.kill(int(first), signal.SIGTERM)
-        assert [program.wait(PATIENCE_S) for program in running[1:]] == [0, 0, 0]
-        log = founder.log.read_text()
-        assert "node  " in log
-        assert "zmesh1." not in log, "whoever reads the log could join"
+def test_only_one_service_builds_the_image() -> None:
+    assert [name for name, service in SERVICES.items() if "build" in service] == ["founder"]
 
 
-def _ports(container: Container) -> set[int]:
-    return {json.loads(line)["port"] for line in container.run("zmesh", "members", "--json").splitlines()}
-
-
-def _end(programs: Sequence[subprocess.Popen[Any]]) -> None:
-    for program in programs:
-        program.kill()
-        program.wait()
+def test_compose_keeps_its_data_and_its_voters_through_down_and_up(engine: Engine) -> None:
+    for run, stop in enumerate(STOPS):
+        running = compose_up(engine)
+        check_application(running["worker"], run)
+        founder = running.pop("founder")
+        check_servers(founder)
+        members = running["worker"].output("zmesh", "members", "--json").splitlines()
+        assert {json.loads(line)["port"] for line in members} >= {7650, 7660, 7670}, "a firewall opens these ports"
+        engine.remove(list(running.values()), stop)
+        engine.remove([founder], stop)
 
 
 # -- Kubernetes --------------------------------------------------------------------------------------------------------
 
 
+def start_pod(engine: Engine, workload: Mapping[str, Any], number: int, secrets: Mapping[str, str]) -> Container:
+    """Start one pod of a StatefulSet or Deployment, and wait until it is ready."""
+    (spec,) = workload["spec"]["template"]["spec"]["containers"]
+    assert spec["resources"]["requests"].keys() == {"cpu", "memory"}
+    variables = {
+        each["name"]: each.get("value") or secrets[each["valueFrom"]["secretKeyRef"]["name"]] for each in spec["env"]
+    }
+    service = workload["spec"].get("serviceName")
+    name = f"{workload['metadata']['name']}-{number}" if service else ""
+    claims = {each["metadata"]["name"]: name for each in workload["spec"].get("volumeClaimTemplates", ())}
+    mounts = {each["mountPath"]: engine.volume(claims.get(each["name"], "")) for each in spec["volumeMounts"]}
+    pod = from_image(engine, variables, mounts, [f"{name}.{service}", service] if service else [])
+    pod.start(spec.get("command", json.loads(IMAGE["CMD"])), name)
+    pod.wait_until_ready(spec["readinessProbe"]["exec"]["command"])
+    return pod
+
+
+def create_secrets(founder: Container) -> dict[str, str]:
+    """Run the commands in the manifest's first comment."""
+    commands = re.findall(r"kubectl exec \S+ -- ([^|]+)\|[#\s]+kubectl create secret generic (\S+)", MANIFEST)
+    return {name: founder.output(*command.replace("\\\n#", "").split()) for command, name in commands}
+
+
+def test_pods_that_start_one_by_one_become_ready_and_keep_their_data(engine: Engine) -> None:
+    _, founders, servers, workers, _ = yaml.safe_load_all(MANIFEST)
+    secrets: dict[str, str] = {}
+    for run, stop in enumerate(STOPS):
+        founder = start_pod(engine, founders, 0, secrets)
+        secrets = secrets or create_secrets(founder)
+        others = [start_pod(engine, servers, number, secrets) for number in range(servers["spec"]["replicas"])]
+        worker = start_pod(engine, workers, 0, secrets)
+        check_application(worker, run)
+        check_servers(founder)
+        engine.remove([founder, *others], stop)
+        if run == 0:
+            soon(lambda pod=worker: "no other machine" in pod.run("zmesh", "ready").stderr, "a lone worker is ready")
+        engine.remove([worker], stop)
+
+
 def test_the_kubelet_leaves_the_modes_of_keys_alone() -> None:
-    documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8"))
+    documents = yaml.safe_load_all(MANIFEST)
     pods = [each["spec"]["template"]["spec"] for each in documents if each["kind"] == "StatefulSet"]
     assert [pod["securityContext"]["fsGroupChangePolicy"] for pod in pods] == ["OnRootMismatch"] * 2
 
 
 def test_the_manifest_is_one_of_kubernetes() -> None:
-    documents = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")))
+    documents = list(yaml.safe_load_all(MANIFEST))
     assert [document["kind"] for document in documents] == [
         "Service",
         "StatefulSet",
