@@ -78,7 +78,7 @@ from zmesh.tools.node_lifecycle import finish_running_work, register, running, s
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.store_process import StoreProcess
-from zmesh.tools.subprocesses import start_guard
+from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 from zmesh.tools.workers import reloader
 
 if TYPE_CHECKING:
@@ -138,7 +138,10 @@ def main(argv: Sequence[str] | None = None, hash_seed: HashSeed | None = None) -
     Pass ``hash_seed`` only if the process does nothing else, because it may then be executed again, and its
     subprocesses end with it.
     """
-    return run_program("zmesh-node", lambda: _main(argv, hash_seed))
+    code = run_program("zmesh-node", lambda: _main(argv, hash_seed))
+    if hash_seed is not None:
+        limit_wait_for_pools()
+    return code
 
 
 def _main(argv: Sequence[str] | None, hash_seed: HashSeed | None) -> int:

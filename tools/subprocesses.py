@@ -12,6 +12,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from typing import Final
 
@@ -20,6 +21,7 @@ from zmesh.base.process.portability import mark_descendants, signal_marked
 
 TERMINATE_S: Final = 1.0  # between SIGTERM and SIGKILL
 KILL_S: Final = 5.0  # for killed processes to be gone; the kernel may hold one longer, as on a hung disk
+POOL_EXIT_S: Final = 2.0  # for the processes of ``multiprocessing`` to finish, once Python is exiting
 POLL_INTERVAL_S: Final = 0.05
 # A waiting shell needs a fraction of the memory of Python, which starts only when the pipe has closed.
 GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _; exec "$@"', "zmesh-guard")
@@ -41,6 +43,15 @@ def start_guard() -> None:
         # In a session of its own, the guard survives a SIGKILL to the process group.
         guard = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, start_new_session=True)
         atexit.register(_dismiss_unless_needed, guard, mark, os.getpid())
+
+
+def limit_wait_for_pools() -> None:
+    """Call this last. Python waits for the processes of ``multiprocessing`` at exit, however long their tasks take."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    for child in multiprocessing.active_children() if multiprocessing else ():
+        timer = threading.Timer(POOL_EXIT_S, child.kill)
+        timer.daemon = True
+        timer.start()
 
 
 def _dismiss_unless_needed(guard: subprocess.Popen[bytes], mark: int, owner: int) -> None:

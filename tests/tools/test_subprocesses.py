@@ -11,7 +11,16 @@ from pathlib import Path
 import pytest
 
 from tests.tools.programs import Program, Terminal, slow, start_node
-from tests.tools.workers.applications import call, is_running, notes, parent_of, wait_until_gone, write_app
+from tests.tools.workers.applications import (
+    call,
+    events,
+    is_running,
+    notes,
+    parent_of,
+    supervisor,
+    wait_until_gone,
+    write_app,
+)
 from zmesh.base.process.portability import process_parents
 
 CHILDREN = """
@@ -122,3 +131,33 @@ def test_process_1_does_not_lose_a_sigterm_during_its_imports(tmp_path: Path) ->
         (init,) = children_of(int(node.line("pid").split()[1]))
         os.kill(init, signal.SIGTERM)
         assert node.wait() == (128 + signal.SIGTERM, "")
+
+
+@pytest.mark.slow
+def test_a_busy_pool_does_not_keep_a_stopped_node_alive(tmp_path: Path) -> None:
+    busy = """
+    from concurrent.futures import ProcessPoolExecutor
+    pool = ProcessPoolExecutor(1)
+    note(pool.submit(os.getpid).result())
+    pool.submit(time.sleep, 1000)
+    """
+    write_app(tmp_path, busy)
+    with start_node(tmp_path, "--agent", "app") as node:
+        node.event("banner")
+        node.signal(signal.SIGTERM)
+        assert node.wait() == (0, "")
+        assert not is_running(int(notes(tmp_path)[0]))
+
+
+@pytest.mark.slow
+def test_a_supervisor_takes_over_from_a_killed_one_without_dialling_its_workers(tmp_path: Path) -> None:
+    write_app(tmp_path)
+    with supervisor(tmp_path, 2) as killed:
+        killed.event("banner")
+        os.kill(killed.event("worker_started")["pid"], signal.SIGSTOP)
+        killed.signal(signal.SIGKILL)
+        with supervisor(tmp_path, 2) as node:
+            banner = node.event("banner")
+            assert banner["discovery"]["bootstrap"] == "no addresses given"
+            assert (len(banner["workers"]), events(node, "worker_exited")) == (2, [])
+        assert "Traceback" not in killed.wait()[1]

@@ -34,6 +34,7 @@ from zmesh.base.config import (
     parse_address,
     positive,
 )
+from zmesh.base.model import is_worker_node
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.console import Report
@@ -161,11 +162,12 @@ def keystore_of(config: NetworkConfig) -> Keystore:
 
 
 def local_addresses(config: NetworkConfig) -> list[str]:
-    """The addresses of this machine's nodes in this mesh, from their files in the home directory."""
+    """The addresses of this machine's nodes in this mesh, except workers, whose supervisor may have been killed."""
     if config.mesh is None and config.join is not None:
         return []  # the join string has the mesh's name and addresses
     keystore = keystore_of(config)
-    return [address for node in keystore.running() for address in node.addresses] if keystore.exists() else []
+    nodes = keystore.running() if keystore.exists() else []
+    return [address for node in nodes if not is_worker_node(node.node_id) for address in node.addresses]
 
 
 # -- the command line --------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from typing import Final
 
 from zmesh.base.process.portability import wait_for_input
 from zmesh.tools.hash_seed import HashSeed, stabilize_set_literals
-from zmesh.tools.subprocesses import start_guard
+from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 
 ORPHAN_TIMEOUT_S: Final = 5.0  # after the supervisor has gone, for workers to stop before they are killed
 ORPHAN_POLL_S: Final = 0.02
@@ -51,7 +51,9 @@ def main(descriptor: int) -> int:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.argv[:] = ["zmesh-node"]
     start_guard()
-    return worker.main(channel)
+    code = worker.main(channel)
+    limit_wait_for_pools()
+    return code
 
 
 def _ignore(*_: object) -> None:

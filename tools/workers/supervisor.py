@@ -26,6 +26,7 @@ from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready
+from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
 from zmesh.tools.workers.reloader import WorkingDirectory, changed_files, source_directories
 
@@ -124,6 +125,7 @@ class Supervisor:
 
     async def run(self) -> None:
         """Supervise until cancelled. Raises ``ConfigurationError`` if the first import of the code fails."""
+        await self._wait_for_orphans()
         try:
             async with self._group:
                 if self._settings.reload:
@@ -140,6 +142,13 @@ class Supervisor:
                         self._echo.metadata.pop(RELOADING_KEY, None)
         except* ConfigurationError as failures:
             raise failures.exceptions[0] from None
+
+    async def _wait_for_orphans(self) -> None:
+        """The workers of a killed predecessor keep their names until they have exited."""
+        for _ in range(round(ORPHAN_TIMEOUT_S / ORPHAN_POLL_S)):
+            if not any(self.is_own(node.node_id) for node in node_of(self._network).home.local_nodes()):
+                return
+            await asyncio.sleep(ORPHAN_POLL_S)
 
     async def close(self) -> None:
         """Stop all workers. They get the grace period, unless a second signal ends it."""
