@@ -4,30 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = [
-    "ANSWERS_IN_FRAME",
-    "ATTACHMENT_BYTES",
-    "FRAME_BYTES",
-    "GROUP_NAME_BYTES",
-    "INITIAL_CREDIT_BYTES",
-    "INLINE_BYTES",
-    "LAST_CHUNK_BYTES",
-    "MAX_FAILURE_DETAILS_BYTES",
-    "MAX_INTRODUCTION_BYTES",
-    "MAX_MEMBERSHIP_BYTES",
-    "MAX_NUMBER",
-    "MAX_PART_BYTES",
-    "MAX_PROGRESS_CHARS",
-    "MAX_TOPIC_BYTES",
-    "MAX_TRACE_CHARS",
-    "MAX_TRACE_HEADERS",
-    "MAX_TTL_MS",
-    "MESSAGE_ID_BYTES",
-    "RECORD_OVERHEAD_BYTES",
-    "RESERVE_BYTES",
-    "WIRE_VERSION",
-]
-
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 

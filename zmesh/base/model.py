@@ -18,25 +18,6 @@ import msgspec
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
-__all__ = [
-    "AgentMessage",
-    "AgentNode",
-    "Capability",
-    "Choice",
-    "ConsistencyLevel",
-    "DistributedState",
-    "Encoding",
-    "MessagePriority",
-    "MessageState",
-    "MessageType",
-    "MissedMessages",
-    "NodeInfo",
-    "NodeStatus",
-    "Overflow",
-    "message_sources",
-    "now_ms",
-]
-
 _MAX_U64 = (1 << 64) - 1
 _MAX_ID_DIGITS = len(str(_MAX_U64))
 _STATE_KEY_BYTES = 500  # the strong store allows 512, and zmesh puts a prefix before some keys

@@ -22,8 +22,6 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 
-__all__ = ["Channel", "Service"]
-
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
 SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
 

@@ -22,8 +22,6 @@ from zmesh.base.process.tracebacks import own_lines
 from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, NetworkError, UsageError
 
-__all__ = ["LoopThread", "event_loop_name", "finished", "run", "wait_for_callback"]
-
 T = TypeVar("T")
 
 

@@ -26,28 +26,6 @@ from zmesh.errors import InternalError, ProtocolViolation, check
 if TYPE_CHECKING:
     import random
 
-__all__ = [
-    "ENDED",
-    "AckStored",
-    "DeleteMessages",
-    "DeliverSpan",
-    "DurableReceiver",
-    "DurableSender",
-    "ForgetMessages",
-    "Gap",
-    "MakeDeadLetter",
-    "OutboxKey",
-    "ReceivedSpan",
-    "ReceiverEffect",
-    "RemovalCause",
-    "SendDurableBatch",
-    "SenderEffect",
-    "SentSpan",
-    "SequenceKey",
-    "parts_by_attempts",
-    "parts_in",
-]
-
 
 class RemovalCause(enum.Enum):
     """Why a message leaves a journal."""

@@ -20,28 +20,6 @@ from msgspec import Meta, Struct, field
 from zmesh.base.records import Name
 from zmesh.registry.protocol import view
 
-__all__ = [
-    "BroadcastFrame",
-    "DeliverBroadcast",
-    "Gone",
-    "Gossip",
-    "Graft",
-    "LostBroadcasts",
-    "NeighbourChanges",
-    "OriginPosition",
-    "Overlay",
-    "Plumtree",
-    "Positions",
-    "PositionsKind",
-    "Prune",
-    "Rings",
-    "SendTo",
-    "TreeEffect",
-    "TreeMessage",
-    "TreeSettings",
-]
-
-
 MAX_POSITIONS: Final = 20_001  # in one message: one for each origin that a node may know, and its own
 MAX_SENT_HOPS: Final = 1000
 

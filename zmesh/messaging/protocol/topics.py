@@ -21,22 +21,6 @@ from msgspec import Struct
 from zmesh.base.backoff import Backoff
 from zmesh.base.model import Encoding
 
-__all__ = [
-    "Deliver",
-    "LargeFrame",
-    "Lost",
-    "NotifySubscriber",
-    "Overtaken",
-    "PublisherEffect",
-    "ReportPosition",
-    "SendRepair",
-    "SubscriberEffect",
-    "SubscriberLagging",
-    "TopicPublisher",
-    "TopicSubscriber",
-]
-
-
 # -- the publisher -----------------------------------------------------------------------------------------------------
 #
 # A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for

@@ -8,8 +8,6 @@ from typing import Final
 from zmesh.base.public import exported_from
 from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Grant, Party, PatternIndex, Policy, Words
 
-__all__ = ["compare_policies"]
-
 EVERYTHING: Final = {(act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act}
 NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
 

@@ -41,8 +41,6 @@ from zmesh.security.policy.rules import (
 from zmesh.security.policy.sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
 from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
 
-__all__ = ["PolicyError", "PolicyProblem", "read_policy"]
-
 MAX_POLICY_BYTES: Final = 256 * 1024  # 5,000 lines; each node keeps it, and sends it to others in one message
 MAX_PROBLEMS: Final = 20  # shown at a time
 

@@ -21,8 +21,6 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST
 
-__all__ = ["EVERYONE", "Act", "Actor", "Grant", "Party", "Policy"]
-
 EVERYONE: Final = "everyone"  # the party of all nodes and agents of the mesh
 ANYTHING: Final = REST
 

@@ -26,8 +26,6 @@ from zmesh.security.policy.rules import (
     words_of,
 )
 
-__all__ = ["PolicySentence", "parse_sentence"]
-
 KEYS: Final = {  # the keys that follow ``may.`` in the file
     "offer": Act.OFFER,
     "ask": Act.ASK,

@@ -18,18 +18,6 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.errors import Refused
 
-__all__ = [
-    "AUTHORITY_ROLE",
-    "CLOCK_GRACE_MS",
-    "MAX_DELEGATED_LIFE_MS",
-    "Certificate",
-    "CertificateRefused",
-    "RefusalReason",
-    "SignedCertificate",
-    "check_chain",
-]
-
-
 AUTHORITY = ""  # the ``issuer`` of a certificate signed by the mesh authority; no node can have this name
 AUTHORITY_ROLE = "authority"  # the role of a node that may certify others; only the mesh authority can give it
 EPHEMERAL_MARK = "~ephemeral"  # among the roles of an ephemeral machine; no role that users give can have this name

@@ -52,36 +52,6 @@ from zmesh.state.protocol.crdt import (
     with_siblings,
 )
 
-__all__ = [
-    "NOBODY",
-    "Ack",
-    "Acked",
-    "AntiEntropy",
-    "AntiEntropySettings",
-    "Cursor",
-    "Digest",
-    "Dropped",
-    "Effect",
-    "KeepCopy",
-    "KeyListing",
-    "KeysChanged",
-    "Message",
-    "Observe",
-    "PageRequest",
-    "Push",
-    "QuorumRefusal",
-    "QuorumRefused",
-    "ReadAnswer",
-    "ReadAnswered",
-    "ReadRequest",
-    "ReplicaIdTransfer",
-    "SendShardMessage",
-    "ShardDigest",
-    "ShardPage",
-    "Synchronised",
-    "Unobserve",
-]
-
 # -- messages, in their wire format ------------------------------------------------------------------------------------
 
 ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]

@@ -17,15 +17,6 @@ from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.anti_entropy import Message
 from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, CausalContext, CrdtItem
 
-__all__ = [
-    "decode_anti_entropy",
-    "decode_context",
-    "decode_items",
-    "encode_anti_entropy",
-    "encode_context",
-    "encode_items",
-]
-
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]
 _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 

@@ -32,43 +32,6 @@ from msgspec.structs import replace
 
 from zmesh.errors import check
 
-__all__ = [
-    "BUCKETS",
-    "MAX_SKEW_MS",
-    "MAX_SUM",
-    "SHARDS",
-    "BucketHashes",
-    "CausalContext",
-    "Commit",
-    "Committed",
-    "CrdtItem",
-    "Delta",
-    "Dot",
-    "HybridClock",
-    "ItemKind",
-    "ItemRow",
-    "KeyDelta",
-    "PartChanges",
-    "Shard",
-    "Span",
-    "VectorClock",
-    "bucket_of",
-    "clock_of",
-    "concurrent",
-    "elements",
-    "fields",
-    "is_enabled",
-    "key_of_row",
-    "latest",
-    "milliseconds_of",
-    "put_versioned",
-    "shard_of",
-    "siblings",
-    "total",
-    "total_of",
-    "with_siblings",
-]
-
 SHARDS: Final = 64
 BUCKETS: Final = 64  # of each shard: so that two stores of 100,000 keys compare 25 keys if one differs
 MAX_SUM: Final = (1 << 63) - 1  # of one replica's part of a counter: a signed integer of MessagePack

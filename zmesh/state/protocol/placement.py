@@ -19,23 +19,6 @@ from msgspec import Struct
 
 from zmesh.state.protocol.crdt import SHARDS
 
-__all__ = [
-    "MIN_NODES",
-    "REPLICAS",
-    "Epoch",
-    "EpochPlanner",
-    "EpochPlannerSettings",
-    "MoveProgress",
-    "Moves",
-    "Placement",
-    "PlacementCandidate",
-    "QuorumTally",
-    "lose_majority",
-    "majority",
-    "one_per_machine",
-    "replicas_in",
-]
-
 REPLICAS: Final = 3
 MIN_NODES: Final = 2  # a majority of them
 

@@ -37,11 +37,6 @@ def test_the_page_says_what_the_code_does(name: str, value: int) -> None:
     assert _in_table(name) == value
 
 
-def test_every_limit_has_its_reason_beside_it() -> None:
-    source = Path(str(limits.__file__)).read_text(encoding="utf-8")
-    assert set(limits.__all__) == set(re.findall(r"^([A-Z_]+): Final", source, re.MULTILINE)) - {"KIB", "MIB"}
-
-
 def _encoded(payloads: list[bytes]) -> int:
     run = RecordGroup(Kind.REPLY, GREATEST, GREATEST, 5, 3, limits.MAX_TTL_MS, payloads, [GREATEST] * len(payloads))
     return len(encode(Frame(1, *[GREATEST] * 6, 7, [run])))
