@@ -66,6 +66,7 @@ BAD_INPUT = {
     "text": b"GET / HTTP/1.1\r\n\r\n",
     "no hello": call(1, whole=2),
     "another version": frame(ClientHello(messages.VERSION + 1, 30.0, 1024)),
+    "an unreleased version": frame(ClientHello(2, 30.0, 1024)),
     "two hellos": HELLO + HELLO,
     "empty frame": HELLO + bytes(4),
     "huge frame": HELLO + b"\xff\xff\xff\xff",

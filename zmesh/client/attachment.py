@@ -19,7 +19,7 @@ from zmesh.base.process.private_sockets import is_of_this_user
 from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
 from zmesh.errors import ConfigurationError, ProtocolViolation
 from zmesh.node.clients.messages import (
-    MIN_NODE_VERSION,
+    MIN_VERSION,
     SOCKET_NAME,
     VERSION,
     ClientHello,
@@ -70,7 +70,7 @@ class Attachment:
         self.config = config
         self.refusal = "no zmesh-node is running on this machine"  # why the last search has found no node
         self._hello = ClientHello(
-            MIN_NODE_VERSION,
+            MIN_VERSION,
             float(config.request_timeout_s),
             config.max_message_bytes,
             config.bootstrap,

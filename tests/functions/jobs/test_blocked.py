@@ -8,7 +8,6 @@ import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import IncidentKind, JobState
-from zmesh.node.clients.messages import Op, decode, encode, for_first_version
 from zmesh.tools.commands import doctor
 
 pytestmark = pytest.mark.computes
@@ -102,14 +101,6 @@ async def test_a_retry_blocks_the_job_again_and_unblock_lets_it_continue(mesh):
         await job.unblock()
     await job.answer(2)
     assert (await job.result(), shop.effects) == (240, [100, 120])
-
-
-def test_a_client_of_the_first_version_sees_a_blocked_job_as_queued():
-    statuses = [zmesh.JobStatus(state=state, obstacle="why") for state in (JobState.BLOCKED, JobState.DONE)]
-    listed = decode(for_first_version(Op.JOBS_LIST, encode(statuses)), type=list[zmesh.JobStatus])
-    assert [(each.state, each.obstacle) for each in listed] == [("queued", "why"), ("done", "why")]
-    assert decode(for_first_version(Op.JOB_WATCH, encode(statuses[0])))["state"] == "queued"
-    assert for_first_version(Op.JOB_RESULT, b"blocked") == b"blocked"
 
 
 @zmesh.function(durable=True, name="resize")

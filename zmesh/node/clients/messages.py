@@ -21,9 +21,8 @@ from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation
 
 VERSION: Final = 4
-# The oldest node that this client can use. An older one would ignore its options and filters.
-MIN_NODE_VERSION: Final = 3
-FIRST_VERSION: Final = 1  # a node still accepts such clients, which do not know the job state "blocked"
+# The version of the first release with clients. Neither a node nor a client accepts an older one.
+MIN_VERSION: Final = 3
 SOCKET_NAME: Final = "clients"  # in the directory of a node
 MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
 MAX_WINDOW_ITEMS: Final = 256  # of one stream, that the client has not acknowledged
@@ -62,11 +61,11 @@ class OpRules(NamedTuple):
 _STATE_READ: Final = OpRules("state", ResendRule.ALWAYS)
 _STATE_WRITE: Final = OpRules("state", ResendRule.NEVER)
 _STATE_WATCH: Final = OpRules("state", ResendRule.ALWAYS, window=1, waits=True)
-_CALL: Final = OpRules("functions", ResendRule.IF_IDEMPOTENT, needs_worker=True, since=1)
-_LOOKUP: Final = OpRules("functions", ResendRule.ALWAYS, needs_worker=True, since=1)
-_SPAWN: Final = OpRules("jobs", ResendRule.IF_JOB_HAS_ID, needs_worker=True, since=1)
-_JOB_READ: Final = OpRules("jobs", ResendRule.ALWAYS, since=1)
-_JOB_WRITE: Final = OpRules("jobs", ResendRule.NEVER, since=1)
+_CALL: Final = OpRules("functions", ResendRule.IF_IDEMPOTENT, needs_worker=True, since=3)
+_LOOKUP: Final = OpRules("functions", ResendRule.ALWAYS, needs_worker=True, since=3)
+_SPAWN: Final = OpRules("jobs", ResendRule.IF_JOB_HAS_ID, needs_worker=True, since=3)
+_JOB_READ: Final = OpRules("jobs", ResendRule.ALWAYS, since=3)
+_JOB_WRITE: Final = OpRules("jobs", ResendRule.NEVER, since=3)
 
 
 class Op(enum.StrEnum):
@@ -320,17 +319,6 @@ class FrameReader:
 def window_of(request: Request) -> int:
     """How many items of a stream the node sends without credit."""
     return min(request.options.ahead or MAX_WINDOW_ITEMS, request.op.rules.window)
-
-
-def for_first_version(op: Op, reply: bytes) -> bytes:
-    """A reply or an item for a client of ``FIRST_VERSION``, to which a blocked job is a queued one with an obstacle."""
-    if op not in (Op.JOB_STATUS, Op.JOB_WATCH, Op.JOBS_LIST):
-        return reply
-    value = decode(reply)
-    for status in value if op is Op.JOBS_LIST else [value]:
-        if status["state"] == "blocked":
-            status["state"] = "queued"
-    return encode(value)
 
 
 def nodes_directory(config: NetworkConfig) -> Path:

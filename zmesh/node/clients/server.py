@@ -23,9 +23,9 @@ from zmesh.functions.service import FunctionService
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.node.clients.messages import (
-    FIRST_VERSION,
     HEARTBEAT_S,
     MAX_OPEN_REQUESTS,
+    MIN_VERSION,
     SOCKET_NAME,
     VERSION,
     WINDOW_BYTES,
@@ -40,7 +40,6 @@ from zmesh.node.clients.messages import (
     Request,
     ResendRule,
     encode,
-    for_first_version,
     frame,
     nodes_directory,
     window_of,
@@ -190,7 +189,7 @@ class ClientServer:
         config = self.network.config
         known_addresses = {*config.bootstrap, *(self.network.info().addresses if hello.bootstrap else ())}
         differences = {
-            "version": not FIRST_VERSION <= hello.version <= VERSION,
+            "version": not MIN_VERSION <= hello.version <= VERSION,
             "max_message_bytes": hello.max_message_bytes > config.max_message_bytes,
             "bootstrap": not known_addresses.issuperset(hello.bootstrap),
             "discover": not set(config.discover).issuperset(hello.discover),
@@ -258,7 +257,6 @@ class ClientConnection(asyncio.Protocol):
         self._server = server
         self._frames = FrameReader(_HELLOS, HEADER_BYTES)
         self._descriptor = -1
-        self._version = VERSION
         self._default_timeout_s: float | None = None  # the client's, if it is not the node's
         self._last_id = 0
         self._open: dict[int, tuple[Op, asyncio.Task[None]]] = {}
@@ -345,7 +343,6 @@ class ClientConnection(asyncio.Protocol):
         config = self._server.network.config
         if hello.request_timeout_s != config.request_timeout_s:
             self._default_timeout_s = hello.request_timeout_s
-        self._version = hello.version
         self._frames.decoder = _MESSAGES
         self._frames.max_bytes = config.max_message_bytes + HEADER_BYTES
         self._send(ReplyKind.WELCOME, min(hello.max_version, VERSION), self._server.network.node_id.encode())
@@ -418,10 +415,7 @@ class ClientConnection(asyncio.Protocol):
         options = request.options
         if self._default_timeout_s and not (request.is_stream or options.timeout_s or options.idle_timeout_s):
             request.options = replace(options, timeout_s=self._default_timeout_s)
-        return self._for_client(request, await self._server.operations.perform(request, on_progress))
-
-    def _for_client(self, request: Request, reply: bytes) -> bytes:
-        return for_first_version(request.op, reply) if self._version == FIRST_VERSION else reply
+        return await self._server.operations.perform(request, on_progress)
 
     async def _stream(self, request: Request, on_progress: OnProgress | None) -> None:
         max_items = window_of(request)
@@ -432,7 +426,7 @@ class ClientConnection(asyncio.Protocol):
                 async for item in items:
                     while not self._writable.is_set():
                         await self._writable.wait()
-                    self._send(ReplyKind.ITEM, request.id, self._for_client(request, item))
+                    self._send(ReplyKind.ITEM, request.id, item)
                     window.has_had_items = True
                     window.items += 1
                     window.size += len(item)
