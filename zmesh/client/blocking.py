@@ -328,13 +328,13 @@ class BlockingClient:
     @property
     def state(self) -> BlockingSharedState:
         """The keys, counters, sets and maps that the whole mesh shares: ``mesh.state.counter("visits").add()``."""
-        state: BlockingSharedState = load("zmesh.client.areas.blocking_state").blocking_state(self._sender)
+        state: BlockingSharedState = load("zmesh.client.areas.blocking_state").BlockingSharedState(self._sender)
         return state
 
     @property
     def coordinator(self) -> BlockingLocks:
         """Locks for the whole mesh: ``with mesh.coordinator.lock("door"):``."""
-        locks: BlockingLocks = load("zmesh.client.areas.blocking_state").blocking_locks(self._sender)
+        locks: BlockingLocks = load("zmesh.client.areas.blocking_state").BlockingLocks(self._sender)
         return locks
 
     @property

@@ -16,7 +16,7 @@ class Attempt(Protocol):
     """A request that one node has got. The methods that wait raise its error, or ``MustResend``."""
 
     @property
-    def must_resend(self, until: float = inf) -> bool: ...
+    def must_resend(self) -> bool: ...
 
     def is_ready(self) -> bool:
         """Whether ``result`` would return without waiting."""

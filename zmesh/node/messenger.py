@@ -61,10 +61,9 @@ class Messenger(ABC):
             UnknownAgent: There is no such agent.
             RequestTimeout: There was no acknowledgement in time. As after ``PeerLost``, the message may still arrive.
         """
-        sending = self._messages.send(
+        return await self._messages.send(
             to, payload, timeout_s, priority=priority, ttl_ms=ttl_ms, durable=bool(durable), encoding=encoding
         )
-        return await sending
 
     async def request(
         self,
@@ -91,10 +90,9 @@ class Messenger(ABC):
             HandlerFailed: The agent's handler has raised an exception.
             RequestTimeout: There was no reply in time. The handler is cancelled.
         """
-        asking = self._messages.request(
+        return await self._messages.request(
             to, payload, timeout_s, priority=priority, idempotent=idempotent, encoding=encoding
         )
-        return await asking
 
     async def broadcast(
         self, payload: bytes, *, timeout_s: float | None = None, encoding: Encoding = Encoding.BYTES

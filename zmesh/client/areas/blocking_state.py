@@ -14,19 +14,11 @@ from zmesh.client.sender import BlockingSender, iterate_blocking, run_blocking
 from zmesh.errors import UsageError
 from zmesh.state.api.codec import B, T
 from zmesh.state.api.crdts import Counter, Flag, MultiRegister, Register, Shared, SharedMap, SharedSet
-from zmesh.state.api.locks import TTL_S, Lock, Locks
-from zmesh.state.api.shared_state import EVENTUAL, SharedKey, SharedState
+from zmesh.state.api.locks import TTL_S, Lock
+from zmesh.state.api.shared_state import EVENTUAL, SharedKey
 from zmesh.state.api.strong_keys import Fence, StrongValue, Transaction
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import KeyValue
-
-
-def blocking_state(sender: BlockingSender) -> BlockingSharedState:
-    return BlockingSharedState(attached_state(sender))
-
-
-def blocking_locks(sender: BlockingSender) -> BlockingLocks:
-    return BlockingLocks(attached_locks(sender))
 
 
 class BlockingShared(Generic[T]):
@@ -363,8 +355,8 @@ class BlockingSharedState:
     raises ``PeerLost``. It may have been applied, and it is not repeated.
     """
 
-    def __init__(self, state: SharedState) -> None:
-        self._state = state
+    def __init__(self, sender: BlockingSender) -> None:
+        self._state = attached_state(sender)
 
     def counter(self, key: str) -> BlockingCounter:
         """Return a number that any agent can add to."""
@@ -627,8 +619,8 @@ class BlockingLock:
 class BlockingLocks:
     """``mesh.coordinator`` on a client: locks for the whole mesh."""
 
-    def __init__(self, locks: Locks) -> None:
-        self._locks = locks
+    def __init__(self, sender: BlockingSender) -> None:
+        self._locks = attached_locks(sender)
 
     def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> BlockingLock:
         """Return a lock for the whole mesh: ``with mesh.coordinator.lock("door"):``.
