@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns.lazy_pirate import MultiplexedRequest, delayed_requests, outcome_of
@@ -180,9 +181,7 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
         try:
             await asyncio.gather(*handlers)
         finally:
-            for task in handlers:
-                task.cancel()
-            await asyncio.gather(*handlers, return_exceptions=True)
+            await cancel_and_wait(handlers)
 
 
 # -- the client's machine ----------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ import msgspec
 
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.admin.audit import audited_async
@@ -82,9 +83,7 @@ class _CommandServer:
         self._connections: dict[asyncio.Task[Any], None] = {}
 
     async def close(self) -> None:
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+        await cancel_and_wait(self._connections)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one connection."""

@@ -45,6 +45,16 @@ def mqtt_hint(name: str) -> str | None:
     )
 
 
+def overlaps(one: str, other: str) -> bool:
+    """Whether some name matches both patterns."""
+    for tokens in zip(one.split("."), other.split("."), strict=False):
+        if REST in tokens:
+            return True
+        if ONE not in tokens and tokens[0] != tokens[1]:
+            return False
+    return one.count(".") == other.count(".")
+
+
 def matches(pattern: str, name: str) -> bool:
     """Whether ``pattern`` matches ``name``. A pattern without wildcards matches only itself."""
     wanted = pattern.split(".")

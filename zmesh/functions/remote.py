@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 from zmesh.base.model import Capability
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
@@ -304,10 +305,3 @@ async def _rows(columns: tuple[Any, ...]) -> AsyncGenerator[tuple[Any, ...]]:
         except (StopIteration, StopAsyncIteration):
             return
         yield tuple(row)
-
-
-async def cancel_and_wait(tasks: list[asyncio.Task[Any]]) -> None:
-    """Cancel the tasks, and wait for their end."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -32,7 +32,7 @@ from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.network_interfaces import mdns_host_names
 from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import limit_unacknowledged
-from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.tasks import Tasks, cancel_and_wait
 from zmesh.gateway.application import app
 from zmesh.gateway.errors import BUSY_S
 from zmesh.gateway.limits import Limits
@@ -234,9 +234,7 @@ class _Server(uvicorn.Server):
             task.add_done_callback(end)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        for task in self._accepting:
-            task.cancel()
-        await asyncio.gather(*self._accepting, return_exceptions=True)
+        await cancel_and_wait(self._accepting)
         await asyncio.sleep(0)  # a started handshake closes its socket itself
         for task in self._handshakes:
             task.cancel()

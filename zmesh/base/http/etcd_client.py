@@ -21,6 +21,7 @@ from zmesh.base.config import EtcdAddress
 from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, reason_of, ssl_error_behind
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.portability import keep_alive
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import (
     ConfigurationError,
     LeaseGone,
@@ -368,9 +369,7 @@ class EtcdClient:
         for content in self._streams:  # aiohttp closes their connections, but would leave the readers waiting
             content.set_exception(aiohttp.ClientConnectionError("closed"))
         logins = list(self._logins.values())
-        for login in logins:
-            login.cancel()
-        await asyncio.gather(*logins, return_exceptions=True)
+        await cancel_and_wait(logins)
         await self._session.close()
 
 

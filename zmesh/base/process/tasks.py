@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
@@ -21,6 +21,13 @@ def is_cancelled() -> bool:
     """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks, and wait until they have ended. Their exceptions are discarded."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Tasks:
@@ -72,9 +79,7 @@ class Tasks:
     async def close(self) -> None:
         """Cancel all tasks but the running one, and wait for them. New ones can be started afterwards."""
         others = [task for task in self._running if task is not asyncio.current_task()]
-        for task in others:
-            task.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
+        await cancel_and_wait(others)
 
     def failed(self, name: str, error: BaseException, outcome: str = "") -> None:
         """Report a failure of background work. The first one of each name gets its traceback into the log."""

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability, Choice, Encoding, NodeStatus
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.coordinator.keyed.turns import TURN
 from zmesh.errors import (
     HandlerFailed,
@@ -30,7 +31,7 @@ from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
 from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
-from zmesh.functions.remote import PackLater, cancel_and_wait, retry_in_job
+from zmesh.functions.remote import PackLater, retry_in_job
 from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo

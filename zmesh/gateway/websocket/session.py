@@ -35,7 +35,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.model import destination, encoded_answer, now_ms
-from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.process.tasks import cancel_and_wait, is_cancelled
 from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
 from zmesh.gateway.json_input import for_json, outline
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
@@ -228,10 +228,7 @@ class ClientSession:
         self.buffer.close()
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks.values())
         if self._agent is None:
             self._gateway.release(self._sender)
         else:

@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
-from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern
+from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern, overlaps
 from zmesh.errors import ConfigurationError
 from zmesh.messaging.protocol.topics import RetainedStore
 
@@ -70,8 +70,7 @@ class RetentionRules(Generic[T]):
             for each in [each for each in self._declared if _covers(wanted, each.split("."))]:
                 self._forget(each)
             is_needed = value is not None or any(
-                earlier is not None and _overlap(wanted, each.split("."))
-                for each, (_, earlier) in self._declared.items()
+                earlier is not None and overlaps(group, each) for each, (_, earlier) in self._declared.items()
             )
         else:
             self._forget(group)
@@ -93,13 +92,3 @@ def _covers(wide: list[str], narrow: list[str]) -> bool:
         if theirs == REST or ours not in (ONE, theirs):
             return False
     return len(wide) == len(narrow)
-
-
-def _overlap(first: list[str], second: list[str]) -> bool:
-    """Whether some name matches both patterns."""
-    for tokens in zip(first, second, strict=False):
-        if REST in tokens:
-            return True
-        if ONE not in tokens and tokens[0] != tokens[1]:
-            return False
-    return len(first) == len(second)

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.model import Capability, Choice
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.messaging.context import NodeContext
@@ -234,9 +235,7 @@ class Router:
             if waits:
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for wait in waits:
-                wait.cancel()
-            await asyncio.gather(*waits, return_exceptions=True)
+            await cancel_and_wait(waits)
         return bool(waits)
 
     def outbox_to(self, destination: Destination) -> Outbox:

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from zmesh.base.records import NodeRecord
-from zmesh.base.wildcards import matches
+from zmesh.base.wildcards import matches, overlaps
 from zmesh.errors import NetworkError
 from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.groups.publisher import Groups
@@ -30,16 +30,6 @@ MAX_SLOW_NODES: Final = 8
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber
-
-
-def _overlap(one: str, other: str) -> bool:
-    """Whether some name matches both patterns."""
-    for tokens in zip(one.split("."), other.split("."), strict=False):
-        if ">" in tokens:
-            return True
-        if "*" not in tokens and tokens[0] != tokens[1]:
-            return False
-    return one.count(".") == other.count(".")
 
 
 class TopicList:
@@ -97,7 +87,7 @@ class TopicList:
     def _entries(self, pattern: str) -> Iterator[Entry]:
         now = self._runtime.clock()
         for group, agent_id, mode, queue in self._groups.subscribers():
-            if _overlap(pattern, group) and agent_id in self._mailboxes:
+            if overlaps(pattern, group) and agent_id in self._mailboxes:
                 waiting = self._mailboxes[agent_id].queued
                 is_behind = waiting >= SLOW_QUEUE_LENGTH if queue else self._groups.slow_consumers.is_behind(agent_id)
                 yield ReportedSubscriber(group, agent_id, mode, queue, waiting, is_behind and waiting > 0)
