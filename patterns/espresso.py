@@ -63,12 +63,10 @@ class EspressoMachine(PatternMachine[None]):
     """Passes publications one way and subscriptions the other, and sends a copy of both to the tap."""
 
     def __init__(self) -> None:
-        self.passed = 0  # publications
         self.refused = 0  # messages of subscribers that are not subscriptions
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket == PUBLISHERS:
-            self.passed += 1
             return [SendMessage(SUBSCRIBERS, frames), SendMessage(TAP, frames)]
         if len(frames) != 1 or frames[0][:1] not in (b"\0", b"\1"):  # the end of a subscription, or a new one
             self.refused += 1

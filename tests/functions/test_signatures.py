@@ -154,9 +154,9 @@ class Model:
 
 def test_objects_methods_and_wrappers_have_the_signature_that_their_callers_see():
     called = Signature(Model(), "write")
-    assert (called.names, called.takes_context, called.is_async, called.is_stream) == (("prompt",), True, True, True)
+    assert (called.names, called.takes_context, called.is_stream) == (("prompt",), True, True)
     method = Signature(functools.partial(Model().count, "a"))
-    assert (method.name, method.is_async, method.is_stream) == ("count", False, True)
+    assert (method.name, method.is_stream) == ("count", True)
     assert method.read_arguments(b'{"limit": null}') == {"limit": None}
     assert method.describe().result == {"type": "integer"}
 

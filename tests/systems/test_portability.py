@@ -50,7 +50,8 @@ def test_both_polls_report_the_same(monkeypatch: pytest.MonkeyPatch, has_epoll: 
         assert poll.poll(0, 8) == []
         other.send(b"x")
         for events in (READABLE | WRITABLE, 0, WRITABLE, READABLE, 0):
-            poll.modify(one.fileno(), events)
+            poll.unregister(one.fileno())
+            poll.register(one.fileno(), events)
             assert poll.poll(0, 8) == ([(one.fileno(), events)] if events else [])
         poll.unregister(one.fileno())
 

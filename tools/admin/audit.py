@@ -248,8 +248,6 @@ def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
 
 # -- searching ---------------------------------------------------------------------------------------------------------
 
-DAY_S: Final = 86_400
-
 
 def parse_moment(text: str) -> int:
     """``past_time`` in ms since the epoch."""

@@ -120,9 +120,6 @@ class Signature:
         returns = typing.get_origin(stream) or stream
         yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
         self.is_stream = yields or returns in _STREAMS
-        self.is_async = returns in _ASYNC_STREAMS or any(
-            inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in layers
-        )
         if returns in _STREAMS:
             result = (*typing.get_args(stream), Any)[0]
         result_type = _resolved(result, self._names, self.name, "the result")

@@ -19,7 +19,8 @@ from zmesh.security.protocol.chains import (
     CertificateRefused,
     RefusalReason,
     SignedCertificate,
-    check_chain,
+    check_claims,
+    check_period,
 )
 
 MESH = "0123456789abcdef0123456789abcdef"
@@ -55,7 +56,9 @@ def chain_of(leaf: Certificate | None, node: Certificate = NODE) -> list[SignedC
 
 
 def verdict(links: Sequence[SignedCertificate], now_ms: int = NOW) -> Certificate:
-    return check_chain(links, mesh_id=MESH, authority_public=AUTHORITY_KEY, now_ms=now_ms, is_genuine=is_genuine)
+    leaf = check_claims(links, mesh_id=MESH, authority_public=AUTHORITY_KEY, is_genuine=is_genuine)
+    check_period(leaf, now_ms)
+    return leaf
 
 
 def refusal(links: Sequence[SignedCertificate], now_ms: int = NOW) -> str:

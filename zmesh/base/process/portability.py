@@ -58,8 +58,6 @@ class Poll(Protocol):
 
     def register(self, descriptor: int, events: int, /) -> None: ...
 
-    def modify(self, descriptor: int, events: int, /) -> None: ...
-
     def unregister(self, descriptor: int, /) -> None: ...
 
     def poll(self, timeout_s: float, max_events: int, /) -> list[tuple[int, int]]:
@@ -82,10 +80,6 @@ class _SelectorPoll:
             wanted |= selectors.EVENT_WRITE
         if wanted:  # a selector refuses to watch for nothing
             self._selector.register(descriptor, wanted)
-
-    def modify(self, descriptor: int, events: int) -> None:
-        self.unregister(descriptor)
-        self.register(descriptor, events)
 
     def unregister(self, descriptor: int) -> None:
         with suppress(KeyError):  # it was watched for nothing

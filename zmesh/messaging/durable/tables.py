@@ -991,10 +991,6 @@ class SequenceNumbers:
             self._enter(key, sequence)
         return sequence
 
-    def known(self, key: bytes) -> int | None:
-        """The sequence's number, or None if nothing was ever stored for it."""
-        return self._ids.get(key)
-
     def key_of(self, sequence: int) -> bytes | None:
         return self._keys.get(sequence)
 

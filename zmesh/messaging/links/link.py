@@ -930,11 +930,6 @@ class Link(Outbox):
             self.budget += room - self._base
             self._base = room
 
-    @property
-    def remote_session(self) -> int:
-        """The number of the peer's sending session; 0 before its first frame, and after the session has ended."""
-        return 0 if self.inbound.is_over else self.inbound.number
-
     def adopt(self, remote_session: int) -> None:
         """Begin to receive a new session of the peer. The one before, if there was one, is over."""
         self._end_receiving()

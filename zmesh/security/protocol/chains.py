@@ -2,8 +2,9 @@
 
 A chain is either one certificate signed by the mesh authority, or a certificate signed by a node, followed by that
 node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a share in the
-authority, and may sign for any name. ``check_chain`` checks all rules. It takes a function that checks signatures, so
-that the rules can be tested and simulated without keys. Revocation is in ``zmesh/security/protocol/rulings.py``.
+authority, and may sign for any name. ``check_period`` checks the dates, and ``check_claims`` all other rules. The
+latter takes a function that checks signatures, so that the rules can be tested and simulated without keys. Revocation
+is in ``zmesh/security/protocol/rulings.py``.
 """
 
 from __future__ import annotations
@@ -86,30 +87,13 @@ _MAX_I64 = (1 << 63) - 1  # the largest number that every language's signed inte
 SignatureCheck = Callable[[bytes, bytes, bytes], bool]
 
 
-def check_chain(
-    links: Sequence[SignedCertificate],
-    *,
-    mesh_id: str,
-    authority_public: bytes,
-    now_ms: int,
-    is_genuine: SignatureCheck,
-) -> Certificate:
-    """Check a chain, and return its leaf. Raises ``CertificateRefused``.
-
-    ``links`` begins with the leaf. The dates are checked last, so that a forged certificate is reported as forged,
-    whatever its dates.
-    """
-    leaf = check_claims(links, mesh_id=mesh_id, authority_public=authority_public, is_genuine=is_genuine)
-    check_period(leaf, now_ms)
-    return leaf
-
-
 def check_claims(
     links: Sequence[SignedCertificate], *, mesh_id: str, authority_public: bytes, is_genuine: SignatureCheck
 ) -> Certificate:
     """Check everything but the dates, and return the leaf. The result never changes, so it can be cached.
 
-    Raises ``CertificateRefused``.
+    ``links`` begins with the leaf. Call ``check_period`` afterwards, so that a forged certificate is reported as
+    forged, whatever its dates. Raises ``CertificateRefused``.
     """
     _check_length(links)
     for link in links:

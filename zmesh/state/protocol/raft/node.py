@@ -65,7 +65,6 @@ class Raft:
         rng: random.Random,
         settings: RaftSettings = DEFAULTS,
     ) -> None:
-        self.foreign_messages = 0  # of other groups
         self.state = RaftState(name, group_id, stored, settings, rng)
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
@@ -340,9 +339,8 @@ class Raft:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: RaftMessage) -> list[RaftEffect]:
-        """Process a message from another node. Messages of other groups are counted and dropped."""
+        """Process a message from another node. Messages of other groups are dropped."""
         if message.group_id != self.state.group_id:
-            self.foreign_messages += 1
             return []
         self.handlers[type(message)](self, now, sender, message)
         return self._finish(now)
