@@ -21,6 +21,5 @@ The classes that users hold are ``Handle``s: one on each driver, with a common b
     handles.py       the base classes of the objects that users hold
 """
 
-from zmesh.base.moved import former_names
-
-__getattr__ = former_names(__name__, "zmesh.patterns", "Pulse")
+# Pickles of the releases 380d5272 and 24b7f1a7 look for this class here.
+from zmesh.patterns.machine.settings import Pulse as Pulse
