@@ -18,7 +18,6 @@ from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
-from zmesh.functions.jobs.diagnostics.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_traceback, task_stack, thread_stacks
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
@@ -29,6 +28,7 @@ from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, Wo
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
+from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,

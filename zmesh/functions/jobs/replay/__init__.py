@@ -11,6 +11,7 @@ starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
 - ``scope``: the operations of a job's body or of one step's body, as its code starts and awaits them.
 - ``driver``: delivers the outcomes of a scope in their order, replays that order, and detects divergence.
 - ``recorder``: makes the entries of a scope.
+- ``log``: collects and stores the last log records of an attempt.
 - ``attempt``: what the scopes of one attempt share.
 - ``journal``: writes entries and the status in batches, and enforces the limits of a history.
 - ``claim``: the job's record, and the fenced writes of the worker that has claimed it.
