@@ -20,7 +20,7 @@ MIB = 1024 * 1024
 @pytest.fixture
 def connection() -> Iterator[Connection]:
     with socket.socket(socket.AF_UNIX) as unconnected:
-        yield Connection(unconnected, ClientHello(1, 30.0, 100))
+        yield Connection(unconnected, ClientHello(3, 30.0, 100))
 
 
 def begin(connection: Connection, request: Request, *items: bytes) -> OpenCall:

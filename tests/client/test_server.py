@@ -24,7 +24,7 @@ from zmesh.base.process.portability import PeerProcess, socket_path
 from zmesh.node.clients import messages, server
 from zmesh.node.clients.messages import ClientHello, FrameReader, NodeReply, Op, ReplyKind, Request, frame
 
-HELLO = frame(ClientHello(1, 30.0, 1024))
+HELLO = frame(ClientHello(3, 30.0, 1024))
 POLICY = b'[everyone]\nmay.ask = ["share"]\nmay.offer = ["share", "count"]\nmay.administer = true\n'
 MIB = 1024 * 1024
 
