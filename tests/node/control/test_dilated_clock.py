@@ -12,6 +12,7 @@ import pytest
 import zmq
 
 from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until_all_see_all, wait_until_connected
+from zmesh.base.config import Timings
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
@@ -111,6 +112,14 @@ def test_an_overloaded_node_admits_a_healthy_one_and_detects_its_end(
             healthy.stop(goodbye=False)
             wait_for(lambda: busy.kinds("healthy")[-1] == "died", "it is dead")
             assert busy.plane.loop.membership.machine.state.now <= busy.plane.loop.clock.now() < time.monotonic()
+
+
+@pytest.mark.slow
+def test_an_overloaded_node_lists_the_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = ((float(count), count) for count in itertools.count())
+    monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
+    with Node(Mesh(tmp_path, "lab").identity("busy"), timings=Timings()) as busy:
+        wait_for(lambda: "overloaded" in [each.kind for each in busy.plane.problems()], "it reports the overload")
 
 
 def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: Path) -> None:
