@@ -249,7 +249,8 @@ def test_a_call_has_a_span_in_the_trace_of_its_program(worker):
     assert output_of(worker, program) == ["True", "CLIENT", "request", "trace_id"]
 
 
-def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker):
+@pytest.mark.parametrize("patches_late", [False, True])
+def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker, patches_late):
     arrived = asyncio.Barrier(50)
 
     async def meet(x: int) -> int:
@@ -268,7 +269,10 @@ def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker):
             mesh.remote("hang")()
         print(*call.map([1, 2]))
     """
-    assert output_of(worker, program, "from gevent import monkey; monkey.patch_all()") == ["1225", "2", "4"]
+    patch = "from gevent import monkey; monkey.patch_all()"
+    if patches_late:
+        program = f"call(0); {patch}" + textwrap.dedent(program)
+    assert output_of(worker, program, "" if patches_late else patch) == ["1225", "2", "4"]
 
 
 def test_the_calls_of_a_killed_client_are_cancelled_although_its_child_lives(make_worker):

@@ -46,7 +46,8 @@ class ConnectionPool:
                 return None
             if connection.pid != os.getpid():  # servers such as uWSGI fork without running Python's hooks
                 disown_inherited()
-            elif connection.is_usable:
+            # A socket from before gevent's monkey patching would block all greenlets.
+            elif connection.is_usable and type(connection.socket) is socket.socket:
                 self._busy[connection] = None
                 return connection
             connection.socket.close()
