@@ -131,6 +131,41 @@ async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> Non
     await _served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": transact}, use, lambda: now, 0.0)
 
 
+@pytest.mark.parametrize("path", ["/v3/kv/txn", "/v3/watch"])
+@in_loop
+async def test_a_burst_opens_few_connections_at_once_and_does_not_delay_leases(path: str) -> None:
+    waiting = []
+    may_answer = asyncio.Event()
+
+    async def at_once(_request: web.Request) -> web.Response:
+        return web.json_response({"token": "x", "result": {"ID": "7", "TTL": "5"}})
+
+    async def slowly(request: web.Request) -> web.Response:
+        waiting.append(request)
+        await may_answer.wait()
+        return web.Response(text="{}\n")
+
+    async def ask(client: etcd.EtcdClient) -> bytes:
+        if path != "/v3/watch":
+            return await client.ask_for_bytes(path, b"{}", PATIENCE_S)
+        async with aclosing(client.stream(client.endpoint, path, etcd.RangeRequest(b"key"))) as lines:
+            return await anext(lines)
+
+    async def use(store: EtcdStore) -> None:
+        burst = asyncio.gather(*(ask(store.gateway) for _ in range(100)))
+        await until(lambda: len(waiting) >= 32, "the first requests have arrived")
+        assert await store.gateway.renew_leases([7], PATIENCE_S) == [7]
+        with pytest.raises(MinorityPartition, match="earlier requests"):
+            await store.gateway.ask_for_bytes(path, b"{}", 0.01)
+        assert not store.gateway.is_failing
+        concurrent = len(waiting)
+        may_answer.set()
+        await burst
+        assert (concurrent, len(waiting)) == (32, 100)
+
+    await _served({"/v3/auth/authenticate": at_once, "/v3/lease/keepalive": at_once, path: slowly}, use)
+
+
 async def _served(
     answers: dict[str, Callable[[web.Request], Awaitable[web.Response]]],
     use: Callable[[EtcdStore], Awaitable[None]],

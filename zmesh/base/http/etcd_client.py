@@ -7,6 +7,7 @@ etcd's errors to those of zmesh, and defines etcd's messages.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -42,7 +43,9 @@ ATTEMPT_S: Final = 1.0  # for an answer, before the next member is asked; double
 LOGIN_S: Final = 30.0  # for a password check, which can take long on a busy machine
 RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has answered
 QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
-MAX_REQUESTS: Final = 256  # at the same time, each on its own connection; further ones wait
+# Concurrent requests for one path; further ones wait. Each may need a TLS handshake, and all of those must finish
+# within ``ATTEMPT_S`` on a busy machine, because an attempt that times out discards its connection.
+MAX_REQUESTS: Final = 32
 ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
 FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured from zero
 RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
@@ -93,7 +96,8 @@ class EtcdClient:
         self._session = HttpSession(address.endpoints[0], address.tls)
         self._answered_at: dict[str, float] = {}
         self._streams: dict[aiohttp.StreamReader, None] = {}
-        self._slots = asyncio.Semaphore(MAX_REQUESTS)
+        # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
+        self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
         self._error: NetworkError | None = None
 
     # -- the present member --------------------------------------------------------------------------------------------
@@ -127,10 +131,18 @@ class EtcdClient:
         """Like ``ask``, with JSON for the request and the response."""
         self._check_open()
         reasons: Reasons = {}
+        attempt_s = min(self._attempt_s, timeout_s / 2)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        is_queued = True
         try:
-            async with asyncio.timeout(timeout_s), self._slots:
-                return await self._ask_all(path, request, min(self._attempt_s, timeout_s / 2), reasons)
+            # A request that left the queue just before its deadline would only cost a connection.
+            async with asyncio.timeout_at(deadline - attempt_s) as timeout, self._slots[path]:
+                is_queued = False
+                timeout.reschedule(deadline)
+                return await self._ask_all(path, request, attempt_s, reasons)
         except TimeoutError:
+            if is_queued and not self.is_failing:
+                raise MinorityPartition(f"etcd is busy with earlier requests of this node{self._if_silent}") from None
             self.is_failing = True
             raise MinorityPartition(f"etcd did not answer in time: {_describe(reasons)}{self._if_silent}") from None
 
@@ -302,7 +314,9 @@ class EtcdClient:
         rest = b""
         response = None
         try:
-            async with asyncio.timeout(self._attempt_s):
+            async with self._slots[path], asyncio.timeout(self._attempt_s):
+                if endpoint != self.endpoint:
+                    raise MemberUnavailable(f"{endpoint} failed while this stream was waiting to be opened")
                 token = await self._token_from(endpoint)
                 response = await self._post(endpoint, path, encode(request), token)
             async with response:
