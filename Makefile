@@ -101,6 +101,16 @@ $(NEWER)/.installed: pyproject.toml
 	  echo "note: the test on a newer Python is skipped: micromamba has not installed one" >&2; \
 	fi
 
+# The lowest versions that pyproject.toml allows, for tests/project/test_lowest_versions.py.
+LOWEST := build/lowest
+$(LOWEST)/.installed: pyproject.toml tests/project/test_lowest_versions.py $(VENV)/.installed-dev
+	@echo '== installing the lowest declared versions of the dependencies into $(LOWEST)'
+	@$(BIN)/python -m venv --clear --without-pip $(LOWEST)
+	@$(BIN)/python -m tests.project.test_lowest_versions > $(LOWEST)/requirements.txt
+	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(LOWEST) -r $(LOWEST)/requirements.txt || \
+	  PIP_PYTHON=$(LOWEST) $(BIN)/python $(PIP) -r $(LOWEST)/requirements.txt
+	@touch $@
+
 # The programs of examples/zeromq. The test of one that cannot be built is skipped, which in CI is a failure.
 EXAMPLES := build/examples
 .PHONY: examples
@@ -164,7 +174,7 @@ test-rest: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants $(VENV)/.installed-model site
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
-	$(MAKE) --no-print-directory servers; wait $$packages; wait $$newer
+	$(MAKE) --no-print-directory servers $(LOWEST)/.installed; wait $$packages; wait $$newer
 	@$(BIN)/python -m tests.run rest
 
 # The tests of examples/retrieval download its embedding model into build/models.
