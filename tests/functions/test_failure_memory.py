@@ -231,6 +231,35 @@ async def test_subscribers_actors_and_handlers(mesh):
     await freed("the handler")
 
 
+@simulated
+async def test_singletons_and_periodic_work(mesh):
+    node = await mesh.node("worker")
+    await node.coordinator.singleton("once", later)
+    await freed("the singleton", 0.9)
+    await node.coordinator.every(1, later)
+    await asyncio.sleep(1.5)
+    await freed("the periodic work")
+
+
+@simulated
+async def test_callers_of_streams_and_agents(mesh):
+    async def read():
+        _image = Image()
+        with suppress(zmesh.HandlerFailed):
+            _ = [item async for item in node.remote(plain_stream)()]
+
+    async def request():
+        _image = Image()
+        with suppress(zmesh.HandlerFailed):
+            await agent.request(7, b"")
+
+    node = await serving(mesh, plain_stream)
+    agent = await node.register_agent(7, handler=lambda _: plain())
+    for caller in (read, request):
+        await caller()
+        await freed(caller)
+
+
 @in_loop
 async def test_real_threads_also_after_their_caller_has_given_up(tmp_path):
     given_up = threading.Event()

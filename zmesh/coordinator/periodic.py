@@ -17,6 +17,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.crash_backoff import POLL_S, CrashBackoff, Work
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.coordinator.singletons import Singleton
@@ -213,6 +214,7 @@ class Periodic:
             if is_cancelled() or term.is_lost:
                 raise
             logger.exception("%s raised an exception", self._name)
+            release_locals(error)
             reason = f"{self._name} has failed: {type(error).__name__}: {error}"
             self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
             if isinstance(error, LockLost):  # if that is this term, another node repeats the run

@@ -29,6 +29,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.public import exported_from
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.leases import AdaptiveLease
@@ -417,6 +418,7 @@ class Singleton:
 
     async def _back_off(self, failure: BaseException) -> None:
         logger.error("the singleton %s has failed", self.name, exc_info=failure)
+        release_locals(failure)
         reason = (
             f"{self.name} has failed on this node, and will restart on another node, or here in {self._pause_s:g} s: "
             f"{type(failure).__name__}: {failure}"

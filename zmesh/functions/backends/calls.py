@@ -13,6 +13,7 @@ from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability, Choice, Encoding, NodeStatus
 from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.keyed.turns import TURN
 from zmesh.errors import (
     HandlerFailed,
@@ -215,12 +216,16 @@ class LocalCalls:
                         yield self._read(item)
                 return
             except NetworkError as error:
+                release_locals(error)
                 is_new = not (has_discovered or items.count)
                 retry_options = await self._wait_for_worker(error, to, self._stream_options, began) if is_new else None
                 failure = self._explained(error, to) if retry_options is None else error
             if retry_options is None:
                 if items.count or not isinstance(failure, UnknownAgent):
-                    raise failure from None
+                    try:
+                        raise failure from None
+                    finally:
+                        del failure, items  # The traceback keeps this frame, and that of the reader.
                 await retry_in_job(self, failure, to, self._functions.clock() - began, self._check_served)
             has_discovered = retry_options is not None
             options = retry_options or self._shortened(self._stream_options, began)

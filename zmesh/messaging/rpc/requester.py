@@ -163,6 +163,7 @@ class Requester:
                 self.requests.unfollow(request)
             if chosen is not None:
                 self.router.ended(chosen, has_failed, was_probe=was_probe)
+            del request  # Its error would keep this frame, and that of the caller.
         return answer
 
     def open_at_once(
