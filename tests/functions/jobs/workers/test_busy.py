@@ -75,7 +75,7 @@ async def test_node_without_a_supervisor_loses_its_job_at_the_limit_and_then_ask
     store, a, b = await nodes_of(mesh, "a", "b")
     counting, job = await counting_on(mesh, store, a, b)
     with mesh.paused("a"):
-        assert 34.0 < await mesh.until(lambda: (1, "b") in counting.begun, 37.0)
+        assert await mesh.until(lambda: (1, "b") in counting.begun, 37.0) > 34.0
         await asyncio.sleep(30.0)
     await b.leave()
     await b.start()
@@ -90,3 +90,4 @@ async def test_node_without_a_supervisor_loses_its_job_at_the_limit_and_then_ask
     assert await store.call(job.result) == ["a", "a", "a"]
     (reason,) = a.incidents("busy_too_long")
     assert "--workers" in reason
+    assert store.network.registry.table.nodes["b"].record.busy_limit_s == 35

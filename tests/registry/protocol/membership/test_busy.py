@@ -40,7 +40,10 @@ def test_busy_node_that_is_killed_is_removed_at_once(machines: int, each: int) -
     mesh = Machines(nodes(machines, each))
     make_busy(mesh, [mesh.names[4]], 10.0)
     mesh.world.hosts[mesh.names[4]].kill()
-    assert mesh.time_until_all_report(MemberEventKind.DIED, [mesh.names[4]]) < 0.3
+    mesh.world.run_for(0.05)
+    observer = mesh.node(mesh.names[0]).machine.view.neighbours(mesh.names[4])[0]
+    assert not mesh.node(observer).machine.may_be_busy(mesh.names[4])
+    assert mesh.time_until_all_report(MemberEventKind.DIED, [mesh.names[4]]) < 0.25
 
 
 @pytest.mark.parametrize("first_busy", [0, 1], ids=["all processes", "all but the supervisor"])
