@@ -18,7 +18,14 @@ from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
-from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_traceback, task_stack, thread_stacks
+from zmesh.functions.jobs.diagnostics.stacks import (
+    Frames,
+    add_stacks,
+    format_traceback,
+    source_lines,
+    task_stack,
+    thread_stacks,
+)
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.options import attempt_time_limit
@@ -48,6 +55,7 @@ from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
@@ -115,6 +123,7 @@ class Execution(JobInvocation):
         self._caller = record.caller
         self._root: Scope | None = None  # from the start of the function
         self._slot.hold()  # until then
+        self._awaited: list[Subprocess] = []  # when the function was interrupted; its cleanup may still end them
         self._storing_timeout: asyncio.Task[None] | None = None
         self._handover: tuple[JobRecord, list[Operation]] | None = None  # its record and writes
         if record.state is JobState.CANCELLED:
@@ -414,10 +423,17 @@ class Execution(JobInvocation):
         """Stop the function as if the job had moved. Another task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
             error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
-            add_stacks(error, [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)])
+            add_stacks(error, map(source_lines, self._stacks()))
             self.stop()
             storing = self._claim.stop_on_error(self._store_failure(error))
             self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
+
+    def _stacks(self) -> list[Frames]:
+        return [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)]
+
+    def _note_subprocesses(self) -> None:
+        if self.needs_slot or self.has_threads:  # a worker may stop thousands of suspended jobs at once
+            self._awaited += awaited_subprocesses(self._stacks())
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
@@ -427,6 +443,7 @@ class Execution(JobInvocation):
 
     def _on_cancel(self) -> None:
         if self._lifecycle.state is AttemptState.RUNNING:
+            self._note_subprocesses()
             self._lifecycle.request_cancel()
             self._lifecycle.spawn(self._limit_cleanup, "job cleanup deadline")
             if self._root is not None:
@@ -469,10 +486,12 @@ class Execution(JobInvocation):
 
     def abandon(self) -> None:
         """Stop the function without a write, because the claim is over."""
+        self._note_subprocesses()
         self._lifecycle.stop_after_cleanup(self._context.grace_s)
         self._claim.note_lost()
 
     def stop(self) -> None:
+        self._note_subprocesses()
         self._lifecycle.stop()
 
     def close(self) -> None:
@@ -483,6 +502,8 @@ class Execution(JobInvocation):
         if self._root is not None:
             self._root.close()
         self._lifecycle.cancel_tasks()
+        while self._awaited:
+            kill_with_descendants(self._awaited.pop())
 
     async def wait_closed(self) -> None:
         """After ``close``: wait until no task and no thread of this attempt runs any more."""

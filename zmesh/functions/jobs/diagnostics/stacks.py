@@ -33,6 +33,7 @@ _HIDDEN_PATHS: Final = (
 )
 
 SourceLine = tuple[str, int, str, str]  # the file, the line number, the function, and the line's text
+Frames = list[tuple[FrameType, int]]  # with their line numbers, the outermost first
 
 
 def truncate(text: str, max_bytes: int) -> str:
@@ -74,7 +75,7 @@ def _parts(summary: TracebackException, error: BaseException) -> Iterator[tuple[
 
 def frames_of(error: BaseException) -> list[SourceLine]:
     """The frames to record with an exception. Of a deep stack, these are the outermost and the innermost."""
-    frames = [*_source_lines(walk_tb(error.__traceback__)), *vars(error).get(INNER_FRAMES, ())]
+    frames = [*source_lines(walk_tb(error.__traceback__)), *vars(error).get(INNER_FRAMES, ())]
     half = MAX_RECORDED_FRAMES // 2
     del frames[half:-half]
     return frames
@@ -89,26 +90,27 @@ def add_stacks(error: BaseException, stacks: Iterable[list[SourceLine]]) -> None
         error.add_note("A step or thread of the job was at:\n" + "".join(_summary_of(stack).format()).rstrip())
 
 
-def task_stack(task: asyncio.Task[Any]) -> list[SourceLine]:
+def task_stack(task: asyncio.Task[Any]) -> Frames:
     """Where a task is suspended. ``Task.get_stack`` has only the outermost frame."""
-    frames = []
+    frames: Frames = []
     awaited: Any = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+    while (frame := getattr(awaited, "cr_frame", None)) is not None and (frame, frame.f_lineno) not in frames:
         frames.append((frame, frame.f_lineno))
-        awaited = awaited.cr_await
-    return _source_lines(frames)
+        inner = frame.f_locals.get("fut") if frame.f_code is asyncio.wait_for.__code__ else None
+        awaited = inner.get_coro() if isinstance(inner, asyncio.Task) else awaited.cr_await
+    return frames
 
 
-def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[list[SourceLine]]:
+def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[Frames]:
     """The stacks of the pool threads in whose context the variable has this value."""
     for innermost in sys._current_frames().values():
         frames = list(walk_stack(innermost))
         calls = (frame.f_locals.get("self") for frame, _ in frames if frame.f_code is ThreadCall.run.__code__)
         if any(call is not None and call.context.get(variable) is value for call in calls):
-            yield _source_lines(reversed(frames))
+            yield frames[::-1]
 
 
-def _source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:
+def source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:
     shown = ((frame, number) for frame, number in frames if not frame.f_code.co_filename.startswith(_HIDDEN_PATHS))
     return [
         (frame.filename.encode(errors="replace").decode(), frame.lineno or 0, frame.name, frame.line or "")

@@ -8,5 +8,6 @@
 - ``key_limiter``: the mesh-wide limit on jobs with the same concurrency key.
 - ``rate_limiter``: the mesh-wide limit on how often jobs start.
 - ``scheduler``: spawns the jobs of a cron schedule.
+- ``subprocesses``: kills the subprocesses for which a stopped job was waiting.
 - ``watchdog``: detects a queue that makes no progress, and reports it and the jobs that no worker can run.
 """

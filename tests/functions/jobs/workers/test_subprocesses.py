@@ -1,0 +1,43 @@
+"""A job that is stopped takes the subprocess with it for which it was waiting."""
+
+import pytest
+
+import zmesh
+from tests.tools.programs import config_of, soon, start_node
+from tests.tools.workers.applications import is_running, notes, wait_until_gone, write_app
+
+JOBS = """
+import subprocess
+
+# The program reads its input first, so its job is already waiting when it notes its id.
+PROGRAM = "cat; sleep 200 & echo $! >> notes.txt; wait"
+
+@zmesh.function(durable=True)
+def blocking() -> None:
+    note(subprocess.Popen(["sleep", "200"]).pid)
+    subprocess.run(PROGRAM, shell=True, input=b"x", stdout=subprocess.PIPE)
+
+@zmesh.function(durable=True)
+async def awaiting() -> None:
+    note(subprocess.Popen(["sleep", "200"]).pid)
+    process = await asyncio.create_subprocess_shell(PROGRAM, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    await asyncio.wait_for(process.communicate(b"x"), 200)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", ["blocking", "awaiting"])
+def test_a_cancelled_or_timed_out_job_kills_only_the_subprocess_that_it_waits_for(tmp_path, function):
+    write_app(tmp_path, JOBS)
+    with start_node(tmp_path, "--agent", "app") as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+            job = mesh.remote(function).spawn()
+            soon(lambda: len(notes(tmp_path)) == 2, "the job does not start")
+            job.cancel()
+            mesh.remote(function, time_limit_s=3.0).spawn()
+            soon(lambda: len(notes(tmp_path)) >= 4, "the second job does not start")
+        pids = list(map(int, notes(tmp_path)[:4]))
+        for awaited in pids[1::2]:
+            wait_until_gone(awaited)
+        assert all(map(is_running, pids[::2]))

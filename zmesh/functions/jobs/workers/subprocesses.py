@@ -1,0 +1,34 @@
+"""Kills the subprocesses for whose exit a stopped job was waiting.
+
+Other subprocesses that the job has started stay, because later jobs may share them, as they do a pool or a browser.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+from collections.abc import Iterable
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Final, TypeAlias
+
+from zmesh.base.process.portability import process_parents
+
+Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
+_WAITS: Final = ("wait", "communicate")
+
+
+def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]]) -> list[Subprocess]:
+    objects = (frame.f_locals.get("self") for stack in stacks for frame, _ in stack if frame.f_code.co_name in _WAITS)
+    return [each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process)]
+
+
+def kill_with_descendants(process: Subprocess) -> None:
+    parents = process_parents()
+    pids = [process.pid] if process.returncode is None and parents.get(process.pid) == os.getpid() else []
+    for pid in pids:
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+        pids += [child for child, parent in parents.items() if parent == pid]
