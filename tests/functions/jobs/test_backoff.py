@@ -61,8 +61,8 @@ async def test_delays_double_up_to_their_maximum(mesh, kind, backoff_s, expected
 @pytest.mark.parametrize(("backoff_s", "longest_s"), [(None, 300), (0.5, 300), (900, 900), ((0.5, 0.5), 0.5)])
 def test_default_maximum_is_five_minutes_or_the_first_delay(backoff_s, longest_s):
     policy = checked_retry_policy(10_000, backoff_s)
-    delays = [policy.delay_ms(failures, "job") for failures in range(5000, 5200)]
-    assert (min(delays), max(delays)) == pytest.approx((750 * longest_s, 1000 * longest_s), rel=0.01)
+    delays = [policy.delay_ms(failures, "job") for failures in range(5000, 8000)]
+    assert (min(delays), max(delays)) == pytest.approx((750 * longest_s, 1000 * longest_s), rel=0.0005, abs=1)
 
 
 @pytest.mark.parametrize("kind", KINDS)
