@@ -12,6 +12,7 @@ it execute the command itself.
 - ``node.py``: ``zmesh-node``, with its prompt.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
 - ``node_lifecycle.py``: the startup and shutdown of that code.
+- ``hang_watchdog.py``: interrupts that code if it blocks the event loop for too long.
 - ``shutdown_watchdog.py``: ends a process whose shutdown hangs in that code.
 - ``subprocesses.py``: ends the subprocesses of that code with their node.
 - ``node_log.py``: the log of ``zmesh-node``.

@@ -15,6 +15,7 @@ import shlex
 import socket
 import stat
 import sys
+import threading
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -194,6 +195,10 @@ def _check_workers(settings: NodeSettings) -> None:
         raise ConfigurationError(f"{flag} has no effect without --agent MODULE, which names the code to run")
     if settings.workers is not None and settings.workers > MAX_WORKERS:
         raise ConfigurationError(f"--workers is {settings.workers}, but must be at most {MAX_WORKERS}")
+    if settings.worker_memory_limit and not settings.has_workers:
+        raise ConfigurationError("--worker-memory-limit needs --workers N: only a supervisor can replace a process")
+    if settings.worker_memory_limit and settings.worker_memory_limit < 2**20:
+        raise ConfigurationError("--worker-memory-limit is less than 1 MiB: add a unit, as in 512MiB")
     if settings.reload:
         reloader.check_installed()
 
@@ -272,11 +277,17 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
 
     log = program.log
     stop = program.stop
+    watchdog = None
+    runs_user_code = program.settings.agent and not program.settings.has_workers
+    if runs_user_code and network.config.hang_timeout_s and threading.current_thread() is threading.main_thread():
+        from zmesh.tools.hang_watchdog import HangWatchdog
+
+        watchdog = HangWatchdog(network)
     echo = await register(network, echo_definition(MessagePrinter(log).show))
     async with contextlib.AsyncExitStack() as stack:
         clients = await stack.enter_async_context(accepting_clients(network, is_ready=False))
         stack.push_async_callback(lambda: stop.unless_hurried(clients.drain()))
-        agents = [echo, *await stack.enter_async_context(running(network, program.application, stop))]
+        agents = [echo, *await stack.enter_async_context(running(network, program.application, stop, watchdog))]
         if stop.is_set:
             return None
         supervisor = _supervisor(network, program, echo)

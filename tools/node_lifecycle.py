@@ -24,6 +24,7 @@ from zmesh.tools.node_agents import ECHO, AgentDefinition, Application, Lifespan
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork
+    from zmesh.tools.hang_watchdog import HangWatchdog
 
 _log = logging.getLogger("zmesh.node")
 
@@ -32,14 +33,16 @@ _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
 
 @contextlib.asynccontextmanager
-async def running(network: AgentNetwork, application: Application, stop: StopRequest) -> AsyncIterator[list[Agent]]:
+async def running(
+    network: AgentNetwork, application: Application, stop: StopRequest, watchdog: HangWatchdog | None = None
+) -> AsyncIterator[list[Agent]]:
     """Run the startup code, serve the agents, and run the shutdown code at the end.
 
     If ``stop`` is set first, the startup is cancelled, and nothing is served. Raises ``ConfigurationError``.
     """
     async with contextlib.AsyncExitStack() as stack:
         with starting():
-            agents = await stop.unless_set(_start(network, application, stack, stop))
+            agents = await stop.unless_set(_start(network, application, stack, stop, watchdog))
         yield agents or []
 
 
@@ -64,7 +67,11 @@ def user_traceback(error: BaseException) -> str:
 
 
 async def _start(
-    network: AgentNetwork, application: Application, stack: contextlib.AsyncExitStack, stop: StopRequest
+    network: AgentNetwork,
+    application: Application,
+    stack: contextlib.AsyncExitStack,
+    stop: StopRequest,
+    watchdog: HangWatchdog | None,
 ) -> list[Agent]:
     from zmesh.node.network import node_of
 
@@ -83,6 +90,8 @@ async def _start(
         if definition.start is not None:
             await _call_start(definition, definition.start, started[position])
 
+    if watchdog is not None:  # startup and shutdown code may block, for example to load a model
+        stack.enter_context(watchdog.watching())
     agents = [
         started.get(position) or await register(network, definition)
         for position, definition in enumerate(application.definitions)

@@ -77,6 +77,13 @@ class ShutdownCode(_Message, frozen=True):
     is_running: bool
 
 
+class Unfit(_Message, frozen=True):
+    """The worker still serves, but should be replaced. ``stack`` is that of the code that hangs, if any."""
+
+    reason: str
+    stack: str = ""
+
+
 class FatalError(_Message, frozen=True):
     """The worker is about to exit with an error."""
 
@@ -90,7 +97,7 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | FatalError | Exited
+Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | Unfit | FatalError | Exited
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 

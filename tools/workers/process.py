@@ -16,6 +16,7 @@ from zmesh.tools.hash_seed import variables_for
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
+from zmesh.tools.workers.pulse import open_pulse_file
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
@@ -37,13 +38,14 @@ class ForkServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
 
-    def fork(self) -> socket.socket:
+    def fork(self, pulse_file: int) -> socket.socket:
         """Request a new worker. Returns the supervisor's end of its channel. Raises ``OSError``."""
         if self._socket is None or self._process is None or self._process.poll() is not None:
             self._socket = self._start()
         ours, theirs = socket.socketpair()
         with theirs:
             try:
+                socket.send_fds(ours, [b"p"], [pulse_file])
                 socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
             except OSError:
                 ours.close()
@@ -83,6 +85,9 @@ class WorkerProcess:
         self.ready: Ready | None = None
         self.failure: FatalError | None = None
         self.is_drained = False
+        self.pulse_file: int | None = None
+        self.is_answering = True  # its event loop has run in the last few seconds
+        self.unfit: channel.Unfit | None = None  # the first reason to replace it
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
@@ -114,12 +119,13 @@ class WorkerProcess:
     async def watch(self, fork_server: ForkServer) -> None:
         """Fork the process, and follow its messages until it has exited."""
         try:
+            self.pulse_file = open_pulse_file()
             reader, self._writer = await asyncio.open_unix_connection(
-                sock=fork_server.fork(), limit=channel.MAX_LINE_BYTES
+                sock=fork_server.fork(self.pulse_file), limit=channel.MAX_LINE_BYTES
             )
             self._writer.writelines(self._unsent)
             async for message in channel.messages(reader):
-                self._receive(message)
+                self.receive(message)
                 if isinstance(message, Exited):
                     break
         except OSError as error:
@@ -127,10 +133,13 @@ class WorkerProcess:
         finally:
             if self._writer is not None:
                 self._writer.close()
+            if self.pulse_file is not None:
+                os.close(self.pulse_file)
+                self.pulse_file = None
             self.has_exited = True
             self._changed.set()
 
-    def _receive(self, message: Message) -> None:
+    def receive(self, message: Message) -> None:
         match message:
             case Forked(pid):
                 self.pid = pid
@@ -143,6 +152,8 @@ class WorkerProcess:
                 self.is_drained = True
             case channel.ShutdownCode(is_running):
                 self._runs_shutdown_code = is_running
+            case channel.Unfit():
+                self.unfit = self.unfit or message
             case FatalError():
                 self.failure = message
             case Exited(code):
@@ -173,6 +184,11 @@ class WorkerProcess:
             raise WorkerFailed
         return self.ready
 
+    async def wait_until_unfit(self) -> channel.Unfit | None:
+        """Returns None if it has exited instead."""
+        await self._until(lambda: self.unfit is not None)
+        return self.unfit
+
     async def wait_until_exited(self) -> None:
         await self._until(lambda: self.has_exited)
 
@@ -196,9 +212,9 @@ class WorkerProcess:
     def _interrupt_import(self) -> None:
         """A worker reads no messages while it imports the user's code, which can take minutes."""
         if self.is_stopping and self.loaded is None:
-            self._signal(signal.SIGTERM)
+            self.send_signal(signal.SIGTERM)
 
-    def _signal(self, signum: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         if self.pid and not self.has_exited:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signum)
@@ -209,7 +225,7 @@ class WorkerProcess:
             await asyncio.wait_for(self.wait_until_exited(), timeout_s)
         if self.has_exited:
             return False
-        self._signal(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.wait_until_exited(), KILL_TIMEOUT_S)
         return True

@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import time
 import zlib
 from collections.abc import Iterable
 from functools import partial
 from itertools import count
 from typing import Final
+from weakref import WeakSet
 
 from zmesh import Agent, AgentNetwork, IncidentKind
 from zmesh.base.config import parse_advertised, parse_listen
@@ -25,8 +27,9 @@ from zmesh.tools.hash_seed import seed_of
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
-from zmesh.tools.workers.channel import Join, Load, Ready
+from zmesh.tools.workers.channel import Join, Load, Ready, Unfit
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
+from zmesh.tools.workers.monitor import HangMonitor
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
 from zmesh.tools.workers.reloader import WorkingDirectory, changed_files, source_directories
 
@@ -94,6 +97,9 @@ class Supervisor:
         self._first_round = asyncio.Event()
         self._all_started = asyncio.Event()
         self._announced: set[WorkerProcess] = set()  # those whose agents this node knows
+        self._replacing = asyncio.Lock()  # held by a restart, or by the replacement of an unfit worker
+        self._condemned: WeakSet[WorkerProcess] = WeakSet()  # those that were reported as unfit
+        self._early_replacements = 0  # in a row, of workers that have reached the memory limit within ``STABLE_S``
         self._has_loaded = False  # whether the code has ever been imported
         self._last_traceback = ""
         self._is_drained = add_drainable(network.coordinator, self)
@@ -109,9 +115,9 @@ class Supervisor:
         return node_id.startswith(self._prefix) and node_id.removeprefix(self._prefix).isdigit()
 
     def why_not_ready(self) -> str:
-        """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them serves."""
+        """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them answers."""
         if self._all_started.is_set() and self.serving:
-            return ""
+            return "" if any(worker.is_answering for worker in self.serving) else "no worker answers: all are blocked"
         return f"{len(self.serving)} of {self._count} workers are serving"
 
     async def wait_for_first_round(self) -> None:
@@ -137,7 +143,8 @@ class Supervisor:
                 while True:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
-                    await self._restart()
+                    async with self._replacing:
+                        await self._restart()
                     if not self._stop.restart.is_set():
                         self._echo.metadata.pop(RELOADING_KEY, None)
         except* ConfigurationError as failures:
@@ -174,9 +181,11 @@ class Supervisor:
         return worker
 
     async def _watch(self, worker: WorkerProcess) -> None:
+        monitoring = asyncio.ensure_future(HangMonitor(self._network, worker).run(self._report_unfit))
         try:
             await worker.watch(self._fork_server)
         finally:
+            monitoring.cancel()
             del self._processes[worker]
             self._announced.discard(worker)
 
@@ -248,6 +257,7 @@ class Supervisor:
                 if not is_started:
                     await self._start(worker)
                 self._note_attempt(worker)
+                self._group.create_task(self._replace_when_unfit(worker))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
                 if not worker.has_exited:
@@ -259,13 +269,43 @@ class Supervisor:
             self._print_traceback(worker)
             if not (self._has_loaded or self._settings.reload):
                 raise ConfigurationError(worker.failure.error if worker.failure else f"a worker {worker.exit_reason}")
-            exits += 1
-            self._report_exit(worker, exits)
-            self._note_attempt(worker)
-            await asyncio.sleep(backoff_s(exits))
+            if worker not in self._condemned:
+                exits += 1
+                self._report_exit(worker, exits)
+                self._note_attempt(worker)
+                await asyncio.sleep(backoff_s(exits))
             worker = self._spawn(worker.number)
             self._workers[worker.number] = worker
             is_started = False
+
+    async def _replace_when_unfit(self, worker: WorkerProcess) -> None:
+        """Start a successor, and then stop the worker. If both cannot run at once, the keeper starts the successor."""
+        began = time.monotonic()
+        if (unfit := await worker.wait_until_unfit()) is None:
+            return
+        if worker not in self._condemned:
+            self._report_unfit(worker, unfit)
+        if not unfit.stack:  # every new worker may exceed the memory limit with its first call
+            self._early_replacements = self._early_replacements + 1 if time.monotonic() - began < STABLE_S else 0
+            await asyncio.sleep(backoff_s(self._early_replacements))
+        async with self._replacing:
+            loaded = await worker.wait_until_loaded()
+            needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
+            if worker.is_serving and not (needs_name or self._settings.reload):
+                successor = self._spawn(self._free_number())
+                with contextlib.suppress(WorkerFailed):
+                    await unless(self._stop.restart, self._start(successor, is_replacement=True))
+                if successor in self._announced:
+                    self._keep(successor, is_started=True)
+                    worker = await self._dismiss(worker.number)
+                else:
+                    await self._stop_workers([successor])
+        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
+        await self._stop_workers([worker])
+
+    def _free_number(self) -> int:
+        used = {*self._workers, *(worker.number for worker in self._processes)}
+        return next(number for number in count(1) if number not in used)
 
     def _note_attempt(self, worker: WorkerProcess) -> None:
         self._tried.add(worker.number)
@@ -276,11 +316,7 @@ class Supervisor:
 
     async def _retire(self, numbers: Iterable[int]) -> None:
         """Stop the workers with these numbers, and do not restart them."""
-        retired = []
-        for number in list(numbers):
-            await cancelled(self._keepers.pop(number))
-            retired.append(self._workers.pop(number))
-            self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=retired[-1].name)
+        retired = [await self._dismiss(number) for number in list(numbers)]
         stop = self._stop_for_reload if self._settings.reload else partial(self._stop_worker, skips_grace_period=False)
         await asyncio.gather(*(stop(worker) for worker in retired if not worker.has_exited))
 
@@ -290,6 +326,12 @@ class Supervisor:
         worker.request_stop(skips_grace_period=True)
         await worker.wait_for_quick_exit(node_of(self._network).plane.runtime.with_min_wait(RELOAD_STEP_S))
         await self._await_exit(worker, 0, "delayed the reload: killed")
+
+    async def _dismiss(self, number: int) -> WorkerProcess:
+        """End the keeper of a number. Returns its worker, which may still run."""
+        await cancelled(self._keepers.pop(number))
+        self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=self._workers[number].name)
+        return self._workers.pop(number)
 
     async def _stop_workers(self, workers: Iterable[WorkerProcess], *, skips_grace_period: bool = False) -> None:
         running = [worker for worker in workers if not worker.has_exited]
@@ -341,7 +383,7 @@ class Supervisor:
 
     async def _replace(self, number: int) -> bool:
         """Returns False if the new worker has failed, or another restart has been requested while it started."""
-        worker = self._spawn(next(each for each in count(1) if each not in self._workers))
+        worker = self._spawn(self._free_number())
         try:
             await unless(self._stop.restart, self._start(worker, is_replacement=True))
         except WorkerFailed:
@@ -388,6 +430,13 @@ class Supervisor:
     def _report(self, event: str, worker: WorkerProcess, text: str, level: int = logging.INFO, **more: object) -> None:
         fields = {"node_id": worker.name, "pid": worker.pid, **more}
         self._log.event(Report(event, [f"{worker.name} (pid {worker.pid}) {text}"], fields), level)
+
+    def _report_unfit(self, worker: WorkerProcess, unfit: Unfit) -> None:
+        self._condemned.add(worker)
+        text = f"{unfit.reason}; replacing it"
+        self._report("worker_unfit", worker, text, logging.ERROR, reason=unfit.reason, stack=unfit.stack)
+        if unfit.stack:
+            print_error(*unfit.stack.splitlines())
 
     def _report_exit(self, worker: WorkerProcess, exits: int) -> None:
         reason = worker.exit_reason

@@ -31,6 +31,7 @@ from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
+from zmesh.tools.workers.pulse import Pulse
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
@@ -55,6 +56,7 @@ def _run(supervisor: socket.socket) -> int:
         direct_descriptors.add(supervisor.fileno())  # a process that the user's code forks must not keep it open
         handled_signals.update((signal.SIGINT, signal.SIGHUP))  # nor inherit that these are ignored
         supervisor.sendall(channel.encode(Forked(os.getpid())))
+        _, files, _, _ = socket.recv_fds(supervisor, 1, 1)
         with supervisor.makefile("rb", buffering=0) as lines:  # unbuffered: further messages are for the event loop
             line = lines.readline()
         if not line:
@@ -62,7 +64,7 @@ def _run(supervisor: socket.socket) -> int:
         load = channel.decode(line)
         check(isinstance(load, Load), "the first message from the supervisor to a worker must be Load")
         try:
-            _load_and_serve(supervisor, load)  # type: ignore[arg-type]  # checked above
+            _load_and_serve(supervisor, load, files[0])  # type: ignore[arg-type]  # checked above
         except NetworkError as error:
             limit = channel.MAX_TEXT_CHARS
             trace = "\n".join(map(clean, user_traceback(error)[-limit:].split("\n")))
@@ -72,7 +74,8 @@ def _run(supervisor: socket.socket) -> int:
     return ExitCode.OK
 
 
-def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
+def _load_and_serve(supervisor: socket.socket, load: Load, pulse_file: int) -> None:
+    os.set_inheritable(pulse_file, False)
     settings = load.settings
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]  # a real file
     console = Console(sys.stdout, as_json=settings.json, lost=lambda _: None, is_log=True)
@@ -94,7 +97,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
         config = settings.network_config()
-        worker = WorkerNode(AgentNetwork(config), application, log, stop)
+        worker = WorkerNode(AgentNetwork(config), application, log, stop, pulse_file, settings.worker_memory_limit)
         with limiting_shutdown(stop, config.grace_period_s, load.label):
             zmesh.run(worker.run(supervisor.dup()))
 
@@ -102,7 +105,17 @@ def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
 class WorkerNode:
     """The node of a worker process, which follows the orders of its supervisor."""
 
-    def __init__(self, network: AgentNetwork, application: Application, log: NodeLog, stop: StopRequest) -> None:
+    def __init__(
+        self,
+        network: AgentNetwork,
+        application: Application,
+        log: NodeLog,
+        stop: StopRequest,
+        pulse_file: int,
+        memory_limit: int | None,
+    ) -> None:
+        self._pulse_file = pulse_file
+        self._memory_limit = memory_limit
         self._network = network
         self._application = application
         self._log = log
@@ -151,7 +164,9 @@ class WorkerNode:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
-        async with _logging_incidents(network, self._log), running(network, self._application, self._stop) as agents:
+        pulse = Pulse(network, self._pulse_file, self._memory_limit, writer.write)
+        serving = running(network, self._application, self._stop, pulse)
+        async with _logging_incidents(network, self._log), serving as agents:
             if self._stop.is_set:
                 return
             if join.is_replacement:

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 
@@ -43,6 +43,8 @@ SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = conte
     "zmesh_served", default=None
 )
 _already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
+# Calls in threads that nobody waits for any more, with the loop's time since when. A supervised worker checks them.
+abandoned_calls: Final[WeakKeyDictionary[object, float]] = WeakKeyDictionary()
 
 
 def check_cancelled() -> None:
@@ -98,7 +100,7 @@ class WorkItem(Protocol):
         """Afterwards, in the event loop: set ``has_ended``, hand the outcome over, and call ``ended``."""
 
 
-class ThreadCall(msgspec.Struct, eq=False):
+class ThreadCall(msgspec.Struct, eq=False, weakref=True):
     """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
 
     work: Callable[[], object]
@@ -175,6 +177,7 @@ class ThreadPool:
         if call.has_ended:
             release_locals(call.outcome[1])
             return
+        abandoned_calls[call] = self.loop.time()
         ended = call.ended
         is_overdue = False
 
@@ -199,7 +202,8 @@ class ThreadPool:
             reason = (
                 f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
                 f"({self._overdue}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
-                "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node"
+                "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node. With "
+                "--workers, that happens automatically"
             )
             self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
         elif self._incidents is not None:

@@ -516,6 +516,24 @@ def wait_for_signal(signums: Sequence[int]) -> tuple[int, bool]:
     return info.si_signo, info.si_code > 0
 
 
+def thread_cpu_ticks(pid: int) -> dict[int, int]:
+    """The CPU time of each thread of a process by its id, in 1/100 s. Empty if the system does not tell."""
+    ticks = {}
+    with suppress(OSError):
+        for thread in (PROC / f"{pid}/task").iterdir():
+            ticks[int(thread.name)] = sum(map(int, (thread / "stat").read_bytes().rpartition(b")")[2].split()[11:13]))
+    return ticks
+
+
+def resident_bytes() -> int:
+    """The physical memory that this process uses. Without ``/proc``, the most that it has ever used."""
+    import resource
+
+    with suppress(OSError):
+        return int((PROC / "self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
 def open_descriptors() -> list[int]:
     """The open descriptors of this process. Some may be closed again, such as the one that has listed them."""
     for directory in (PROC / "self/fd", "/dev/fd"):

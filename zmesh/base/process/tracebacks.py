@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 from collections.abc import Iterator
 from types import FrameType, TracebackType
@@ -9,6 +10,24 @@ from typing import Final
 
 # modules that do not belong to the user's program
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
+_STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
+_OWN_FILES: Final = (__file__.rpartition("base")[0], "-packages/zmq/", "-packages/uvloop/", "/bin/zmesh-node")
+
+
+def is_standard_file(path: str) -> bool:
+    return path.startswith(_STANDARD_LIBRARY) and "-packages" not in path
+
+
+def is_user_file(path: str) -> bool:
+    """Whether a source file belongs to the user's program, or to one of its own dependencies."""
+    return not (is_standard_file(path) or any(part in path for part in _OWN_FILES))
+
+
+def calling_frame(frame: FrameType | None) -> FrameType | None:
+    """The innermost frame of a stack that is not in Python's standard library."""
+    while frame is not None and is_standard_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame
 
 
 def own_lines(trace: TracebackType | None) -> TracebackType | None:

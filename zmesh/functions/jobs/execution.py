@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
+from zmesh.functions.jobs.diagnostics.labels import labelled, run_awaitable, run_call, set_label
 from zmesh.functions.jobs.diagnostics.stacks import (
     Frames,
     add_stacks,
@@ -57,6 +59,7 @@ from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
+from zmesh.functions.thread_pool import ThreadPool
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Range, TxnDone
@@ -237,10 +240,11 @@ class Execution(JobInvocation):
             if self._claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)
+            set_label(self.record.uid, server.retry_policy)
             self._log.capture()
             try:
                 with root.entered(), LoopHooks.of(self._lifecycle.loop):
-                    returned = await server.run_job(self, arguments)
+                    returned = await labelled(run_awaitable)(server.run_job(self, arguments))
             except Exception:
                 await self._let_steps_finish(root)
                 raise
@@ -420,10 +424,13 @@ class Execution(JobInvocation):
         return done
 
     def _time_out(self, limit_s: float) -> None:
+        error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
+        add_stacks(error, map(source_lines, self._stacks()))
+        self.abort(error)
+
+    def abort(self, error: Exception) -> None:
         """Stop the function as if the job had moved. Another task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
-            error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
-            add_stacks(error, map(source_lines, self._stacks()))
             self.stop()
             storing = self._claim.stop_on_error(self._store_failure(error))
             self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
@@ -537,6 +544,9 @@ class Execution(JobInvocation):
 
     def thread_began(self) -> Callable[[], None]:
         return self._slot.thread_began()
+
+    def call_in_thread(self, threads: ThreadPool, call: Callable[[], Any]) -> Awaitable[Any]:
+        return super().call_in_thread(threads, partial(labelled(run_call), call))
 
     def report(self, fraction: float | None, text: str) -> None:
         self._claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))

@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from types import FrameType
 from typing import ClassVar, Final, Unpack
 
@@ -30,6 +29,7 @@ from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
+from zmesh.base.process.tracebacks import calling_frame, is_standard_file, is_user_file
 from zmesh.base.records import (
     Contact,
     NodeRecord,
@@ -42,7 +42,6 @@ from zmesh.base.records import (
 )
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import check
-from zmesh.messaging.mailboxes import mailbox
 from zmesh.node.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
 from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.context import ControlContext
@@ -359,7 +358,9 @@ class ControlStallDetector:
 
 BLOCKED_CHECKS: Final = 3  # idle checks without a tick of the event loop, after which the loop is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
-STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
+CALLERS_OF_HANDLERS: Final = ("zmesh.messaging.", "zmesh.functions.", "zmesh.topics.")
+# By the id of a loop's thread: gets the duration and the stack of a block, at each idle check of the control thread.
+blocked_loop_callbacks: Final[dict[int, Callable[[float, FrameType | None], None]]] = {}
 
 
 class BlockedLoopDetector:
@@ -391,6 +392,8 @@ class BlockedLoopDetector:
         ticks = self._plane_state.loop_ticks
         self._still_checks = self._still_checks + 1 if ticks == self._ticks else 0
         self._ticks = ticks
+        if self._still_checks and (callback := blocked_loop_callbacks.get(self._loop_thread)):
+            callback(self._still_checks * self._idle_interval_s, sys._current_frames().get(self._loop_thread))
         if self._still_checks < BLOCKED_CHECKS:
             self._line = ""
         elif not self._line:
@@ -404,40 +407,33 @@ class BlockedLoopDetector:
 
     def _report(self) -> None:
         what = "handler"
-        line = _handler_line(self._loop_thread)
+        frame = calling_frame(sys._current_frames().get(self._loop_thread))
+        line = _handler_line(frame)
         if not line and self._loop is not None and self._still_checks * self._idle_interval_s >= self._min_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
-            line = _calling_line(self._loop_thread)
+            line = "" if frame is None else _shown(frame)
         if line:
             reason = (
                 f"this {what} has blocked the event loop for several seconds, which delays all other messages: move "
-                "slow calls into 'await asyncio.to_thread(...)'"
+                "slow calls into 'await asyncio.to_thread(...)'. 'zmesh-node --workers' replaces a process that hangs"
             )
             self._line = line
             self._free_s[line] = 0
             self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason + self._warning())
 
 
-def _calling_line(thread: int) -> str:
-    """The innermost line on that thread that is not of Python's own library."""
-    frame = sys._current_frames().get(thread)
+def _handler_line(frame: FrameType | None) -> str:
+    """The outermost line of user code in the handler or job that this stack runs, or "" if it runs none."""
+    line = ""
     while frame is not None:
-        name = frame.f_code.co_filename
-        if not name.startswith((STANDARD_LIBRARY, "<frozen")) or "-packages" in name:
-            return _shown(frame)
+        code = frame.f_code
+        if is_user_file(code.co_filename):
+            line = _shown(frame)
+        elif line and not is_standard_file(code.co_filename):
+            return line if frame.f_globals["__name__"].startswith(CALLERS_OF_HANDLERS) else ""
         frame = frame.f_back
     return ""
-
-
-def _handler_line(thread: int) -> str:
-    """The line at which a handler is running on that thread, or "" if none is."""
-    frame = sys._current_frames().get(thread)
-    inner = None
-    while frame is not None and frame.f_code.co_filename != mailbox.__file__:
-        inner = frame
-        frame = frame.f_back
-    return _shown(inner) if frame is not None and inner is not None else ""
 
 
 def _time_of_others() -> float:

@@ -9,13 +9,14 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
+from itertools import dropwhile
 from os import sep
 from pathlib import Path
 from traceback import FrameSummary, StackSummary, TracebackException, walk_stack, walk_tb
 from types import FrameType
 from typing import Any, Final
 
-from zmesh.base.process.tracebacks import text_of
+from zmesh.base.process.tracebacks import is_user_file, text_of
 from zmesh.functions.jobs.diagnostics.visibility import OMISSION
 from zmesh.functions.thread_pool import ThreadCall
 
@@ -31,6 +32,7 @@ _HIDDEN_PATHS: Final = (
     contextlib.__file__,
     threading.__file__,
 )
+_CALL_RUNNERS: Final = ("ThreadPool._run_calls", "run_call")
 
 SourceLine = tuple[str, int, str, str]  # the file, the line number, the function, and the line's text
 Frames = list[tuple[FrameType, int]]  # with their line numbers, the outermost first
@@ -108,6 +110,29 @@ def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[Frames]:
         calls = (frame.f_locals.get("self") for frame, _ in frames if frame.f_code is ThreadCall.run.__code__)
         if any(call is not None and call.context.get(variable) is value for call in calls):
             yield frames[::-1]
+
+
+def call_stack(call: object) -> list[SourceLine] | None:
+    """The stack of the thread that runs one of the ``abandoned_calls``; None if no thread does."""
+    for innermost in sys._current_frames().values():
+        runners = (frame for frame, _ in walk_stack(innermost) if frame.f_code.co_qualname in _CALL_RUNNERS)
+        if any(frame.f_locals.get("call") is call for frame in runners):
+            return frame_stack(innermost)
+    return None
+
+
+def frame_stack(innermost: FrameType | None) -> list[SourceLine]:
+    return _from_user_code(source_lines(reversed(list(walk_stack(innermost)))))
+
+
+def format_stack(stack: Iterable[SourceLine]) -> str:
+    text = "".join(_summary_of(_from_user_code(stack)).format())
+    return truncate(f"Traceback (most recent call last):\n{text}".rstrip(), MAX_TRACEBACK_BYTES)
+
+
+def _from_user_code(stack: Iterable[SourceLine]) -> list[SourceLine]:
+    lines = dropwhile(lambda line: not is_user_file(line[0]), stack)
+    return [line for line in lines if not line[0].startswith(_HIDDEN_PATHS)]
 
 
 def source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:

@@ -3,6 +3,7 @@
 - ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
 - ``worker``: registers itself, tracks which jobs are free, and claims them.
 - ``claim_request``: the transaction that claims one job.
+- ``eviction``: ends the claims of a process that hangs.
 - ``ready_queue``: the order in which a worker claims free jobs.
 - ``delay_queue``: the jobs that wait for their start time.
 - ``key_limiter``: the mesh-wide limit on jobs with the same concurrency key.

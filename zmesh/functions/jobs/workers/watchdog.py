@@ -178,7 +178,7 @@ class QueueWatchdog:
         else:
             cause = (
                 f"calls, or the threads of jobs that were stopped, are still running on {node}. Restart that worker if "
-                "they hang"
+                "they hang, or use --workers, which does that automatically"
             )
         limit_s = self._detector.limit_s(now_ms)
         return f"no progress in the queue of {self._function} for more than {limit_s:.0f} s: {cause}"

@@ -17,10 +17,11 @@ from types import CoroutineType, FrameType
 from typing import Any, Final
 
 from zmesh.base.process.tracebacks import release_locals
+from zmesh.functions.jobs.diagnostics.labels import LABEL_PREFIX, labelled, run_call
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
 from zmesh.functions.jobs.replay.timing.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
-from zmesh.functions.thread_pool import raise_as_failure
+from zmesh.functions.thread_pool import abandoned_calls, raise_as_failure
 
 HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
 # These modules call the event loop on behalf of their callers.
@@ -149,6 +150,7 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], task: ScopeTask) -> None:
         self._coroutine = coroutine
+        self._run = labelled(run_call)
         self._unstarted: ScopeTask | None = task
 
     def send(self, value: Any, /) -> Any:
@@ -156,14 +158,14 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
             JOB_TASK.set(self._unstarted)
             self._unstarted = None
         try:
-            return self._coroutine.send(value)
+            return self._run(self._coroutine.send, value)
         except BaseException as error:
             self._on_end(error)
             raise
 
     def throw(self, *thrown: Any) -> Any:
         try:
-            return self._coroutine.throw(*thrown)
+            return self._run(self._coroutine.throw, *thrown)
         except BaseException as error:
             self._on_end(error)
             raise
@@ -194,7 +196,7 @@ def _asyncio_frames() -> list[FrameType] | None:
         if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
             frames.append(frame)
             frame = frame.f_back
-        elif frame.f_code in (_JobCoroutine.send.__code__, _JobCoroutine.throw.__code__):
+        elif frame.f_code.co_name.startswith(LABEL_PREFIX):  # the coroutine of a job's task is one of asyncio
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -310,9 +312,14 @@ class LoopHooks:
         return wakeup.handle
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> Any:
-        inner = self._run_in_executor(executor, func, *args)
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
+        if frames is None or executor is not None:  # a process pool could not pickle a label
+            inner = self._run_in_executor(executor, func, *args)
+        else:
+            call = partial(func, *args)
+            inner = self._run_in_executor(None, labelled(run_call), call)
+            inner.add_done_callback(lambda _: abandoned_calls.setdefault(call, self._loop.time()))
         if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
             return inner
         clock = task.tree.clock

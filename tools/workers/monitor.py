@@ -1,0 +1,126 @@
+"""``HangMonitor``: notices that a worker's pulse has stopped, finds the cause, and ends the hang."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import linecache
+import os
+import re
+import signal
+import time
+from collections.abc import Callable
+from typing import Final
+
+from zmesh import AgentNetwork
+from zmesh.base.process.portability import thread_cpu_ticks
+from zmesh.base.process.tracebacks import is_user_file
+from zmesh.errors import NetworkError
+from zmesh.functions.jobs.diagnostics.labels import read_label
+from zmesh.functions.jobs.diagnostics.stacks import SourceLine, format_stack
+from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
+from zmesh.node.control.thread import BLOCKED_CHECKS
+from zmesh.node.network import node_of
+from zmesh.tools.hang_watchdog import HANG_SIGNAL
+from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unfit
+from zmesh.tools.workers.process import WorkerProcess
+from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET, TIMESTAMP
+
+INTERRUPT_TIMEOUT_S: Final = 2.0  # for the loop to run again after the signal
+EVICTION_TIMEOUT_S: Final = 5.0  # by which an unavailable store may delay the kill
+LATE_STOP_S: Final = 10.0  # after the grace period; the jobs must be evicted before the shutdown watchdog exits
+COMPUTING_TICKS: Final = 3  # of CPU time within a second; a thread that waits for the GIL uses less than one
+WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")  # release the GIL
+
+
+class HangMonitor:
+    """Reads one worker's pulse at the idle checks of the supervisor.
+
+    At the limit, one signal makes the worker dump its stacks and interrupt the blocking code. If the loop then runs
+    again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
+    """
+
+    def __init__(self, network: AgentNetwork, worker: WorkerProcess) -> None:
+        self._node = node_of(network)
+        self._timers = self._node.plane.runtime.timers
+        self._worker = worker
+        self._last_tick = self._checked_at = self._silent_s = self._stopping_s = 0.0
+        self._is_hung = asyncio.Event()
+
+    async def run(self, report: Callable[[WorkerProcess, Unfit], None]) -> None:
+        """Watch until cancelled, or until the worker has been killed."""
+        self._timers.add(self._check, self._timers.idle_interval_s / 2)
+        try:
+            while True:
+                await self._is_hung.wait()
+                last_tick = self._last_tick
+                hang = await self._interrupt()
+                report(self._worker, Unfit(hang.reason, hang.stack))
+                if self._timestamp(LOOP_OFFSET) == last_tick:
+                    return await self._kill(hang)
+                self._worker.receive(Unfit(hang.reason, hang.stack))
+                self._is_hung.clear()
+        finally:
+            self._timers.remove(self._check)
+
+    def _timestamp(self, offset: int) -> float:
+        file = self._worker.pulse_file
+        return 0.0 if file is None else float(TIMESTAMP.unpack(os.pread(file, TIMESTAMP.size, offset))[0])
+
+    def _check(self, now: float) -> float:
+        # A longer gap means that the supervisor was suspended, and the worker probably too.
+        elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
+        self._checked_at = now
+        tick = self._timestamp(LOOP_OFFSET)
+        self._silent_s = self._silent_s + elapsed_s if tick and tick == self._last_tick else 0.0
+        self._last_tick = tick
+        self._worker.is_answering = self._silent_s < BLOCKED_CHECKS * self._timers.idle_interval_s
+        if self._worker.is_stopping:
+            self._stopping_s += elapsed_s
+        config = self._node.config
+        is_late = self._silent_s >= config.hang_timeout_s or self._stopping_s >= config.grace_period_s + LATE_STOP_S
+        if config.hang_timeout_s and is_late and not self._worker.is_answering:
+            self._is_hung.set()
+        return self._timers.next_idle_check(now)
+
+    async def _interrupt(self) -> Hang:
+        worker = self._worker
+        reason = f"did not answer for {self._silent_s:.0f} s (see --hang-timeout-s)"
+        is_gil_free = time.monotonic() - self._timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s
+        thread = worker.pid if is_gil_free else await _computing_thread(worker.pid)
+        file = worker.pulse_file or -1
+        start = os.lseek(file, 0, os.SEEK_END)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(thread or worker.pid, HANG_SIGNAL)  # given the id of a thread, Linux prefers that thread
+        await asyncio.sleep(INTERRUPT_TIMEOUT_S)
+        stacks = suspect_stacks(os.pread(file, MAX_LINE_BYTES, start), is_thread_known=thread is not None)
+        suspects = dict(filter(None, (read_label(name) for stack in stacks for _, _, name, _ in stack)))
+        return Hang(worker.name, reason, "\n".join(map(format_stack, stacks)), suspects, is_certain=len(stacks) == 1)
+
+    async def _kill(self, hang: Hang) -> None:
+        strong = self._node.state_host.strong.client
+        self._worker.send_signal(signal.SIGSTOP)  # its threads must not continue jobs that other workers have claimed
+        if strong.exists:
+            with contextlib.suppress(NetworkError, TimeoutError):
+                await asyncio.wait_for(evict_jobs(strong, hang), EVICTION_TIMEOUT_S)
+        self._worker.send_signal(signal.SIGKILL)
+
+
+async def _computing_thread(pid: int) -> int | None:
+    """The id of the only thread that uses CPU time, if there is one. That thread holds the GIL."""
+    before = thread_cpu_ticks(pid)
+    await asyncio.sleep(1.0)
+    busy = [each for each, ticks in thread_cpu_ticks(pid).items() if ticks - before.get(each, 0) >= COMPUTING_TICKS]
+    return busy[0] if len(busy) == 1 else None
+
+
+def suspect_stacks(dump: bytes, *, is_thread_known: bool) -> list[list[SourceLine]]:
+    """From the output of ``faulthandler``: the stack of the signalled thread, or else all that may hold the GIL."""
+    stacks = []
+    for thread in dump.decode("unicode_escape", errors="replace").split("\n\n"):
+        frames = re.findall(r'File "(.*)", line (\d+) in (.*)', thread)[::-1]
+        is_active = any(is_user_file(file) for file, _, _ in frames) and not frames[-1][0].endswith(WAITING_FILES)
+        if thread.startswith("Current thread") if is_thread_known else is_active:
+            linecache.checkcache()
+            stacks.append([(file, int(line), name, linecache.getline(file, int(line))) for file, line, name in frames])
+    return stacks

@@ -1,0 +1,44 @@
+"""Labels: stack frames that are named after the job whose code they call.
+
+While a C function holds the GIL, nothing can ask a worker which job it runs. ``faulthandler`` can still print the names
+of all frames. So a job's tasks and threads run below a copy of a trivial function, whose name describes the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from types import FunctionType
+from typing import Any, Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.functions.jobs.options import RetryPolicy
+
+LABEL_PREFIX: Final = "job "
+_label: Final = ContextVar("zmesh_job_label", default=LABEL_PREFIX)
+
+
+def set_label(uid: str, policy: RetryPolicy) -> None:
+    """The label includes the retry policy, because a supervisor imports no user code."""
+    _label.set(f"{LABEL_PREFIX}{uid} {policy.retries} {policy.backoff.first_s} {policy.backoff.longest_s}")
+
+
+def read_label(name: str) -> tuple[str, RetryPolicy] | None:
+    """The job's uid and retry policy, if a frame with this name is a label."""
+    match name.split():
+        case ["job", uid, retries, first_s, longest_s]:
+            return uid, RetryPolicy(int(retries), Backoff(float(first_s), float(longest_s)))
+    return None
+
+
+def labelled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """A copy of ``run_call`` or ``run_awaitable`` that is named after the current job."""
+    return FunctionType(function.__code__.replace(co_name=_label.get()), globals())
+
+
+def run_call(call: Callable[..., Any], *args: object) -> Any:
+    return call(*args)
+
+
+async def run_awaitable(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable

@@ -1,0 +1,79 @@
+"""Ends the claims of a worker process that hangs, on its behalf.
+
+The supervisor does this after it has suspended the process, and before it kills it. Once the process is gone, other
+workers claim whatever is left, and count a crash for each such job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.base.model import now_ms
+from zmesh.functions.jobs.diagnostics.attempts import latest_attempt, put_attempt
+from zmesh.functions.jobs.options import RetryPolicy
+from zmesh.functions.jobs.records import DIRECTORY, JobKeys, JobRecord, read_record, unchanged, without_worker_fields
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.status import JobState
+from zmesh.state.protocol.kv_store import KeyValue, Operation, Txn
+from zmesh.state.strong.store import StrongStore
+
+# A job can cause a hang without being on the stack, for example by a call. It must not move for free forever.
+MAX_FREE_STARTS: Final = 10
+
+
+class Hang(NamedTuple):
+    """What a supervisor has found out about a worker that hangs."""
+
+    node_id: str
+    reason: str
+    stack: str
+    suspects: dict[str, RetryPolicy]  # the jobs that may have caused it, by uid
+    is_certain: bool  # only one thread can have caused it
+
+
+async def evict_jobs(strong: StrongStore, hang: Hang) -> None:
+    """Fail the attempt of the job that has caused the hang, and requeue the innocent jobs."""
+    functions, _ = await strong.items(DIRECTORY, STORE_TIMEOUT_S)
+    evictions = (_evict_function(strong, JobKeys(each.key.removeprefix(DIRECTORY)), hang) for each in functions)
+    await asyncio.gather(*evictions, return_exceptions=True)  # the policy may hide other functions from this node
+
+
+async def _evict_function(strong: StrongStore, keys: JobKeys, hang: Hang) -> None:
+    workers, _ = await strong.items(f"{keys.worker}{hang.node_id} ", STORE_TIMEOUT_S)
+    if workers:
+        names = {worker.key.removeprefix(keys.worker) for worker in workers}
+        entries, _ = await strong.items(keys.open, STORE_TIMEOUT_S)
+        claimed = [entry for entry in entries if (record := read_record(entry.value)) and record.worker in names]
+        await asyncio.gather(*(_evict_job(strong, keys, entry, hang) for entry in claimed))
+
+
+async def _evict_job(strong: StrongStore, keys: JobKeys, entry: KeyValue, hang: Hang) -> None:
+    job_id = entry.key.removeprefix(keys.open)
+    status = await strong.value(keys.status + job_id, STORE_TIMEOUT_S)
+    record = None if status is None else read_record(status.value)
+    if record is not None and record.began_ms and not record.has_ended:
+        writes = _eviction_writes(keys, job_id, record, hang)
+        await strong.transact(Txn((unchanged(entry.key, entry.mod_revision),), writes), STORE_TIMEOUT_S)
+
+
+def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) -> tuple[Operation, ...]:
+    """There are none for a job that may or may not be at fault, so it counts a crash."""
+    attempt = replace(latest_attempt(record), outcome="moved", ended_ms=now_ms())
+    record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=now_ms())
+    policy = hang.suspects.get(record.uid)
+    if policy is None and (hang.suspects or record.starts < MAX_FREE_STARTS):
+        record = replace(record, state=JobState.ASKING if record.question_id else JobState.QUEUED)
+        return *keys.open_writes(job_id, record), put_attempt(keys.data(record), attempt)
+    if policy is None or not hang.is_certain:
+        return ()
+    error = {"error_type": "WorkerHung", "error_text": f"the job's worker {hang.reason}, and was killed"}
+    write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack, **error))
+    record = replace(without_worker_fields(record), failures=record.failures + 1, crashes=0, details=None, **error)
+    if record.failures > policy.retries:
+        size = record.data_bytes + len(write.value)
+        return *keys.end_writes(job_id, replace(record, state=JobState.FAILED), size, has_data=True), write
+    wakes_ms = now_ms() + policy.delay_ms(record.failures, record.uid)
+    return *keys.open_writes(job_id, replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms)), write
