@@ -29,7 +29,8 @@ from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET, TIMESTAMP
 INTERRUPT_TIMEOUT_S: Final = 2.0  # for the loop to run again after the signal
 EVICTION_TIMEOUT_S: Final = 5.0  # by which an unavailable store may delay the kill
 LATE_STOP_S: Final = 10.0  # after the grace period; the jobs must be evicted before the shutdown watchdog exits
-COMPUTING_TICKS: Final = 3  # of CPU time within a second; a thread that waits for the GIL uses less than one
+CPU_SAMPLE_S: Final = 2.0
+COMPUTING_TICKS: Final = 4  # of CPU time within a sample; a thread that waits for the GIL uses about one
 WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")  # release the GIL
 
 
@@ -109,7 +110,7 @@ class HangMonitor:
 async def _computing_thread(pid: int) -> int | None:
     """The id of the only thread that uses CPU time, if there is one. That thread holds the GIL."""
     before = thread_cpu_ticks(pid)
-    await asyncio.sleep(1.0)
+    await asyncio.sleep(CPU_SAMPLE_S)
     busy = [each for each, ticks in thread_cpu_ticks(pid).items() if ticks - before.get(each, 0) >= COMPUTING_TICKS]
     return busy[0] if len(busy) == 1 else None
 

@@ -13,7 +13,7 @@ import pytest
 
 import zmesh
 from tests.tools.programs import PATIENCE_S, Program, config_of, run_here, run_via_node, soon, start_node
-from tests.tools.workers.applications import events, is_running, notes, wait_until_gone, write_app
+from tests.tools.workers.applications import events, is_running, notes, parent_of, wait_until_gone, write_app
 from zmesh.tools.workers.monitor import suspect_stacks
 
 APP = """
@@ -114,6 +114,7 @@ def test_a_worker_that_cannot_be_interrupted_is_killed_and_only_the_culprit_pays
     with serving(tmp_path, "--workers", "1") as (node, mesh):
         innocent = start_innocent(tmp_path, mesh)
         assert_hung(mesh.remote("in_step").spawn("regex"), "re.match", attempts=2)
+        events(node, "worker_started", 3)
         assert_hung(mesh.remote("in_task").spawn("database"), "begin exclusive")
         assert set(finish(tmp_path, innocent)) == {"moved", "done"}
         assert not events(node, "worker_exited")
@@ -143,7 +144,8 @@ def test_a_thread_past_its_time_limit_gets_its_worker_replaced(tmp_path: Path) -
         call, job = events(node, "worker_unfit", 2)
         assert "time.sleep(1000)" in call["stack"]
         assert "begin exclusive" in job["stack"]
-        wait_until_gone(job["pid"])
+        events(node, "worker_started", 3)
+        os.kill(job["pid"], signal.SIGKILL)  # asyncio waits for its executor until the shutdown watchdog ends it
 
 
 @pytest.mark.slow
@@ -154,7 +156,7 @@ def test_slow_startup_and_a_suspended_machine_are_no_hang_but_a_leak_is_replaced
     with serving(tmp_path, "--workers", "1", "--worker-memory-limit", "10MB", more_code=slow_start) as (node, mesh):
         node.error("raise --worker-memory-limit")
         pid = node.event("worker_started")["pid"]
-        pids = f"{node.process.pid} {pid}"
+        pids = f"{parent_of(parent_of(pid))} {pid}"
         os.system(f"kill -STOP {pids}; sleep 5; kill -CONT {pids}")
         assert mesh.remote("whoami", timeout_s=PATIENCE_S)(3.0)[1] == pid
         assert not events(node, "worker_unfit")

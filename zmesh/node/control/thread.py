@@ -392,12 +392,12 @@ class BlockedLoopDetector:
         ticks = self._plane_state.loop_ticks
         self._still_checks = self._still_checks + 1 if ticks == self._ticks else 0
         self._ticks = ticks
-        if self._still_checks and (callback := blocked_loop_callbacks.get(self._loop_thread)):
-            callback(self._still_checks * self._idle_interval_s, sys._current_frames().get(self._loop_thread))
         if self._still_checks < BLOCKED_CHECKS:
             self._line = ""
         elif not self._line:
             self._report()
+        if self._still_checks and (callback := blocked_loop_callbacks.get(self._loop_thread)):
+            callback(self._still_checks * self._idle_interval_s, sys._current_frames().get(self._loop_thread))
         self._free_s = {
             line: 0 if line == self._line else free_s + self._idle_interval_s for line, free_s in self._free_s.items()
         }
