@@ -19,7 +19,6 @@ from zmesh import AgentNetwork
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_stack, frame_stack
-from zmesh.functions.jobs.execution import Execution
 from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 
@@ -87,7 +86,7 @@ class HangWatchdog:
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
         job = RUNNING_JOB.get()
-        if isinstance(job, Execution):  # if it could catch the exception and continue, it would hang on each worker
+        if job is not None:  # if it could catch the exception and continue, it would hang on each worker
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])
             job.abort(failure)

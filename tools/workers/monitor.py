@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zmesh import AgentNetwork
+from zmesh.base.model import now_ms
 from zmesh.base.process.portability import thread_cpu_ticks
 from zmesh.base.process.tracebacks import is_user_file
 from zmesh.errors import NetworkError
@@ -96,7 +97,7 @@ class HangMonitor:
         await asyncio.sleep(INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(os.pread(file, MAX_LINE_BYTES, start), is_thread_known=thread is not None)
         suspects = dict(filter(None, (read_label(name) for stack in stacks for _, _, name, _ in stack)))
-        return Hang(worker.name, reason, "\n".join(map(format_stack, stacks)), suspects, is_certain=len(stacks) == 1)
+        return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client

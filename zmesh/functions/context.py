@@ -142,6 +142,10 @@ class JobInvocation(Invocation):
         """Whether the job still runs, and on the current event loop."""
         raise NotImplementedError
 
+    def abort(self, error: Exception) -> None:
+        """Fail the attempt, whatever its function does from now on."""
+        raise NotImplementedError
+
     async def retry_call(
         self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
     ) -> T:

@@ -114,7 +114,8 @@ def test_a_worker_that_cannot_be_interrupted_is_killed_and_only_the_culprit_pays
     with serving(tmp_path, "--workers", "1") as (node, mesh):
         innocent = start_innocent(tmp_path, mesh)
         assert_hung(mesh.remote("in_step").spawn("regex"), "re.match", attempts=2)
-        events(node, "worker_started", 3)
+        killed = [event["pid"] for event in events(node, "worker_unfit", 2)]
+        node.expect(lambda event: event["event"] == "worker_started" and event["pid"] not in killed)
         assert_hung(mesh.remote("in_task").spawn("database"), "begin exclusive")
         assert set(finish(tmp_path, innocent)) == {"moved", "done"}
         assert not events(node, "worker_exited")

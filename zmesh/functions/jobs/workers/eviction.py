@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from zmesh.base.model import now_ms
 from zmesh.functions.jobs.diagnostics.attempts import latest_attempt, put_attempt
 from zmesh.functions.jobs.options import RetryPolicy
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, JobRecord, read_record, unchanged, without_worker_fields
@@ -28,6 +27,7 @@ class Hang(NamedTuple):
     """What a supervisor has found out about a worker that hangs."""
 
     node_id: str
+    at_ms: int
     reason: str
     stack: str
     suspects: dict[str, RetryPolicy]  # the jobs that may have caused it, by uid
@@ -61,8 +61,8 @@ async def _evict_job(strong: StrongStore, keys: JobKeys, entry: KeyValue, hang: 
 
 def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) -> tuple[Operation, ...]:
     """There are none for a job that may or may not be at fault, so it counts a crash."""
-    attempt = replace(latest_attempt(record), outcome="moved", ended_ms=now_ms())
-    record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=now_ms())
+    attempt = replace(latest_attempt(record), outcome="moved", ended_ms=hang.at_ms)
+    record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
     policy = hang.suspects.get(record.uid)
     if policy is None and (hang.suspects or record.starts < MAX_FREE_STARTS):
         record = replace(record, state=JobState.ASKING if record.question_id else JobState.QUEUED)
@@ -75,5 +75,5 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     if record.failures > policy.retries:
         size = record.data_bytes + len(write.value)
         return *keys.end_writes(job_id, replace(record, state=JobState.FAILED), size, has_data=True), write
-    wakes_ms = now_ms() + policy.delay_ms(record.failures, record.uid)
+    wakes_ms = hang.at_ms + policy.delay_ms(record.failures, record.uid)
     return *keys.open_writes(job_id, replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms)), write

@@ -1,0 +1,71 @@
+"""What a supervisor writes for the jobs of a worker that hangs."""
+
+import asyncio
+import traceback
+
+import pytest
+
+import zmesh
+from tests.functions.jobs.test_jobs import serving
+from tests.support.meshes import simulated
+from zmesh.functions.jobs.diagnostics.labels import read_label
+from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
+from zmesh.node.network import node_of
+
+pytestmark = pytest.mark.computes
+
+
+async def two_jobs(mesh):
+    """Returns the jobs, and a function that evicts them with the first one as the suspect."""
+    labels = {}
+
+    @zmesh.function(durable=True, retries=1, backoff_s=100)
+    async def work(number: int) -> None:
+        labels[number] = dict(filter(None, (read_label(frame.name) for frame in traceback.extract_stack())))
+        await asyncio.Event().wait()
+
+    async def evict(*, name="worker", is_certain=True, has_suspect=True):
+        suspects = labels[0] if has_suspect else {}
+        hang = Hang(name, node_of(node).plane.runtime.wall_ms(), "hung", "the stack", suspects, is_certain)
+        await evict_jobs(node_of(node).state_host.strong.client, hang)
+        await asyncio.sleep(5)
+
+    node = await serving(mesh, work)
+    jobs = [await node.remote(work).spawn(number) for number in range(2)]
+    await asyncio.sleep(5)
+    return *jobs, evict
+
+
+async def outcomes(job):
+    return [attempt.outcome for attempt in await job.attempts()]
+
+
+@simulated
+async def test_the_culprit_is_retried_after_its_backoff_and_then_fails(mesh):
+    culprit, innocent, evict = await two_jobs(mesh)
+    await evict()
+    await asyncio.sleep(60)
+    assert await outcomes(culprit) == ["failed"]
+    await asyncio.sleep(40)
+    await evict()
+    assert (await culprit.status()).state == "failed"
+    assert [attempt.traceback for attempt in await culprit.attempts()] == ["the stack"] * 2
+    assert await outcomes(innocent) == ["moved", "moved", "running"]
+
+
+@simulated
+async def test_a_mere_suspect_and_the_jobs_of_other_workers_keep_their_claims(mesh):
+    suspect, innocent, evict = await two_jobs(mesh)
+    await evict(name="work")
+    await evict(is_certain=False)
+    assert (await outcomes(suspect), await outcomes(innocent)) == (["running"], ["moved", "running"])
+
+
+@simulated
+async def test_a_job_moves_for_free_until_its_tenth_start_unless_another_job_is_at_fault(mesh):
+    _, job, evict = await two_jobs(mesh)
+    for _ in range(11):
+        await evict(has_suspect=False)
+    assert (await job.status()).starts == 10
+    await evict()
+    assert (await job.status()).starts == 11
