@@ -244,7 +244,8 @@ def test_pods_that_start_one_by_one_become_ready_and_keep_their_data(engine: Eng
         worker = start_pod(engine, workers, 0, secrets)
         check_application(worker, run)
         check_servers(founder)
-        engine.remove([founder, *others], stop)
+        for pod in [*reversed(others), founder]:
+            engine.remove([pod], stop)
         if run == 0:
             soon(lambda pod=worker: "no other machine" in pod.run("zmesh", "ready").stderr, "a lone worker is ready")
         engine.remove([worker], stop)
