@@ -319,6 +319,7 @@ def test_a_deposed_leader_reports_its_reads_as_lost() -> None:
 def test_a_leader_without_a_majority_gives_up() -> None:
     group = Group("abc")
     raft = group.elect("a")
+    group.pass_time(30.0)  # ``elect`` lets a timer fire late, which stretches the timeout for a while
     group.cut = {"a": None}
     group.pass_time(group.settings.election_timeout_s[0] + group.settings.heartbeat_s)
     assert (raft.role, raft.leader) == (Role.FOLLOWER, "")

@@ -86,7 +86,7 @@ class Leader:
 
     def hears_majority(self, now: float) -> bool:
         peers = self.peers
-        timeout_s = self.state.settings.election_timeout_s[0]
+        timeout_s = self.state.settings.election_timeout_s[0] * self.state.slowdown.factor(now)
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
         )
@@ -239,6 +239,8 @@ class Leader:
         peer = self.peers.get(sender)
         if peer is None or round_number < peer.first_round:
             return None
+        if not peer.is_spare:
+            self.state.slowdown.record(now, now - peer.heard_at)
         peer.heard_at = now
         peer.round = max(peer.round, round_number)
         if self.reads.are_asked:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from itertools import accumulate
+from math import exp2
 from typing import TYPE_CHECKING, Final
 
 from zmesh.base.backoff import Backoff
@@ -54,6 +55,7 @@ class RaftState:
         self.effects: list[RaftEffect] = []
         self.urgent_attempts = 0  # to elect a leader since the last one's process ended; 0: it has not
         self.floor = RaftLogEnd(0, 0)  # see ``Raft.set_floor``
+        self.slowdown = Slowdown(settings.election_timeout_s[0])
         self._rng = rng
         self._unpersisted_sends: list[Send] = []
         self._load(stored)
@@ -193,6 +195,36 @@ class RaftState:
         if self.urgent_attempts:
             return Backoff(self._rng.uniform(*self.settings.urgent_timeout_s), timeout_s).pause_s(self.urgent_attempts)
         return timeout_s
+
+    def election_factor(self, now: float) -> float:
+        """What stretches that timeout while there is no leader: recent delays, or terms that have elected nobody."""
+        return max(self.slowdown.factor(now), min(self.term - self.log.last_term, Slowdown.MAX_FACTOR))
+
+
+class Slowdown:
+    """The factor by which a member stretches its election timeout, after the delays that it has recently seen.
+
+    With a fixed timeout, overloaded members depose a working leader, and abandon each election before its votes arrive.
+    """
+
+    MARGIN: Final = 2.5  # the timeout is this multiple of a delay, so one lost heartbeat does not stretch it
+    MAX_FACTOR: Final = 5.0
+    HALF_LIFE_S: Final = 10.0
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._peak = 1.0
+        self._peak_at = float("-inf")
+
+    def record(self, now: float, delay_s: float) -> None:
+        """Record the delay of a message or timer. One beyond the longest timeout is an outage, and is ignored."""
+        needed = self.MARGIN * delay_s / self._timeout_s
+        if needed > self.factor(now) and delay_s < self.MAX_FACTOR * self._timeout_s:
+            self._peak = min(needed, self.MAX_FACTOR)
+            self._peak_at = now
+
+    def factor(self, now: float) -> float:
+        return max(1.0, self._peak * exp2((self._peak_at - now) / self.HALF_LIFE_S))
 
 
 class Log:

@@ -69,6 +69,7 @@ class Raft:
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
         self._last_ticket = 0  # of the last read that arrived while this node was the leader
+        self._campaigned_at = NEVER  # when this node last asked for votes
         if self.state.configuration.electorate == (name,):
             self._role.deadline = now  # there is no other voter to wait for
         self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
@@ -130,6 +131,7 @@ class Raft:
         if disk.retry_at is not None and now >= disk.retry_at:
             disk.retry_at = None
         if now >= role.deadline:
+            self.state.slowdown.record(now, now - role.deadline)
             if isinstance(role, Leader):
                 role.handle_timeout(now)
             else:
@@ -312,6 +314,7 @@ class Raft:
             self._role = Candidate(state, now, is_pre_vote=True)
 
     def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
+        self._campaigned_at = now
         self.state.term += 1
         self.state.vote = self.state.name
         self._role = Candidate(self.state, now, is_pre_vote=False, is_transfer=is_transfer)
@@ -384,6 +387,8 @@ class Raft:
     def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
         state = self.state
         role = self._role
+        if not message.is_pre_vote:
+            state.slowdown.record(now, now - self._campaigned_at)
         asked = state.term + 1 if message.is_pre_vote else state.term
         if message.term > state.term and not (message.is_pre_vote and message.is_granted):
             self.become_follower(now, message.term)
@@ -483,7 +488,7 @@ class Follower:
 
     def _restart_timeout(self, now: float) -> None:
         self._timeout_s = self.state.draw_timeout_s()
-        self.deadline = now + self._timeout_s
+        self.deadline = now + self._timeout_s * self.state.election_factor(now)
 
     def hear(self, now: float, leader: str) -> None:
         """Record a message from the leader."""
@@ -491,8 +496,9 @@ class Follower:
             self.leader = leader
             self.state.urgent_attempts = 0
             self._restart_timeout(now)
+        self.state.slowdown.record(now, now - self._heard_at)
         self._heard_at = now
-        self.deadline = now + self._timeout_s
+        self.deadline = now + self._timeout_s * self.state.slowdown.factor(now)
 
     def hears_leader(self, now: float) -> bool:
         """Whether to ignore candidates because there is a leader."""
@@ -556,7 +562,7 @@ class Candidate:
 
     def __init__(self, state: RaftState, now: float, *, is_pre_vote: bool, is_transfer: bool = False) -> None:
         self.is_pre_vote = is_pre_vote
-        self.deadline = now + state.draw_timeout_s()
+        self.deadline = now + state.draw_timeout_s() * state.election_factor(now)
         self.state = state
         self.votes: dict[str, bool] = {}
         self.count_own_vote()
