@@ -1,6 +1,7 @@
 """Singletons and periodic work, one rule at a time, on the virtual clock."""
 
 import asyncio
+import weakref
 from itertools import pairwise
 
 import pytest
@@ -309,6 +310,21 @@ async def test_work_that_fails_is_restarted_with_backoff(mesh):
     await mesh.until(lambda: len(times) == 4, 10.0)
     assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([1.0, 2.0, 4.0], abs=0.2)
     assert "ValueError: no such printer" in hub.incidents("work_failed")[0]
+
+
+@directed
+async def test_work_that_has_failed_frees_its_local_variables(mesh):
+    references = []
+
+    async def fail():
+        model = Work(mesh)
+        references.append(weakref.ref(model))
+        raise ValueError("out of order")
+
+    hub = await hub_of(mesh)
+    await hub.call(hub.coordinator.singleton, "work", fail)
+    await mesh.until(lambda: hub.incidents("work_failed"), 1.0)
+    assert references[0]() is None
 
 
 @directed

@@ -33,7 +33,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
 )
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore, change, lease_of
 
 logger = logging.getLogger("zmesh.work")
 
@@ -55,12 +55,11 @@ class AdaptiveLease:
         key: str,
         validity_writes: ValidityWrites,
         incidents: IncidentLog,
-        revision: int = 0,
     ) -> None:
-        """``term`` is held, and the next holder knows the validity that it was made with. That is the minimum.
+        """``term`` is held, and the validity that it was made with is the minimum.
 
         ``validity_writes(seconds)`` returns the writes that store another validity. One of them puts ``key``.
-        ``revision`` is that of the last write of ``key``, unless that is the term's own key.
+        Unless that is the term's own key, call ``store_first`` before the work starts.
         """
         self._name = name
         self._store = store
@@ -74,20 +73,25 @@ class AdaptiveLease:
         self._stored_s = lease.validity_s  # the store has at least this
         self._may_be_stored_s = lease.validity_s  # and at most this
         self._promised_until = 0.0
-        self._revision = revision or term.fencing_token  # the last one that this object has seen
+        self._revision = term.fencing_token  # the last one that this object has seen
         self.announced_s = lease.validity_s  # for other writes of ``key``: the validity that it has, or will get
+
+    async def store_first(self) -> None:
+        """Write ``key`` with the validity that renewals need now. Raises ``NetworkError``."""
+        needed_s = self._enough_for(self._store.held_leases.renewal_s)
+        done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._term.fence)
+        self._revision = done.revision
+        self._stored_s = needed_s
+        self._may_be_stored_s = needed_s
+        await self.extend()
 
     async def adapt(self) -> None:
         """Follow the renewals until the term is lost. Safe to cancel, and to start again."""
         lease = self._lease
         held_leases = self._store.held_leases
         while not self._term.is_lost:
-            needed_s = self._enough_for(held_leases.renewal_s)
-            if needed_s > lease.validity_s:
-                if needed_s <= self._stored_s or await self._write(needed_s):
-                    lease.set_validity(needed_s, is_in_use=True)
-                    self._report_slowness()
-                    continue
+            if self._enough_for(held_leases.renewal_s) > lease.validity_s:
+                await self.extend()
             elif (shorter_s := self._enough_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
                 self._promised_until = lease.valid_until
                 lease.set_validity(shorter_s, is_in_use=True)
@@ -95,6 +99,15 @@ class AdaptiveLease:
                 self._stored_s = lease.validity_s
                 await self._write(lease.validity_s)
             await asyncio.sleep(CHECK_INTERVAL_S)
+
+    async def extend(self) -> None:
+        """Try to lengthen the validity, if renewals are too slow for it."""
+        needed_s = self._enough_for(self._store.held_leases.renewal_s)
+        if needed_s <= self._lease.validity_s:
+            return
+        if needed_s <= self._stored_s or await self._write(needed_s):
+            self._lease.set_validity(needed_s, is_in_use=True)
+            self._report_slowness()
 
     def _enough_for(self, renewal_s: float) -> float:
         """The validity with which such renewals leave no gap. It doubles, so that few changes must be stored."""

@@ -404,13 +404,19 @@ class Singleton:
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
+        acquired_at = self._store.clock()  # the previous lease ended before this
         if (before := await self._store.value(self._marker_key, ANSWER_S)) is not None:
-            _, _, validity_s = process_of(before).partition(" trust ")
-            await asyncio.sleep(float(validity_s or VALIDITY_S) * GRACE)  # earlier versions do not store the time
-        done = await change(self._store, (), self._marker_writes(self._validity_s), ANSWER_S, term.fence)
-        return AdaptiveLease(
-            self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents, done.revision
+            _, _, validity_s = process_of(before).partition(" trust ")  # earlier versions do not store the time
+            await asyncio.sleep(acquired_at + float(validity_s or VALIDITY_S) * GRACE - self._store.clock())
+        adaptive_lease = AdaptiveLease(
+            self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
         )
+        await adaptive_lease.store_first()
+        # On a slow store, ``_hold`` would give up before the validity has adapted, and so would every next holder.
+        while not term.is_held and not term.is_lost:
+            await asyncio.sleep(LEASE_CHECK_S / 5)
+            await adaptive_lease.extend()
+        return adaptive_lease
 
     def _marker_writes(self, validity_s: float) -> tuple[Put]:
         """The marker says that the work has started and not ended, and how long the next holder must wait."""
@@ -454,12 +460,10 @@ class Singleton:
                 elif (failure := _failure_of(work)) is not None:
                     return failure
                 else:
-                    await asyncio.sleep(
-                        LEASE_CHECK_S
-                    )  # the work is done, and does not start again while this node is up
-                failed_checks = (
-                    0 if term.is_held or term.held_until > held_until else failed_checks + 1
-                )  # a late renewal counts
+                    # The work is done, and does not start again while this node is up.
+                    await asyncio.sleep(LEASE_CHECK_S)
+                is_renewed = term.is_held or term.held_until > held_until  # a late renewal counts
+                failed_checks = 0 if is_renewed else failed_checks + 1
         finally:
             ending.set()
             work.cancel()

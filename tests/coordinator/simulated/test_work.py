@@ -164,7 +164,7 @@ async def unguarded(work: Awaitable[None], _term: Lock) -> None:
 @pytest.mark.parametrize("rule", ["a lease is not trusted for long", "each step needs it", "the next one waits"])
 def test_without_any_of_its_rules_two_are_at_work(offer: Offer, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "a lease is not trusted for long":
-        monkeypatch.setattr(HeldLease, "set_validity", lambda self, for_s: None)
+        monkeypatch.setattr(HeldLease, "valid_until", HeldLease.ends_at)
     elif rule == "each step needs it":
         monkeypatch.setattr(singletons, "LeasedWork", unguarded)
         monkeypatch.setattr(keyed_runner, "LeasedWork", unguarded)

@@ -61,7 +61,7 @@ from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREF
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
 SESSION_RETRY_S: Final = 0.01
 IN_FLIGHT: Final = 1000  # running commands of one session; the store remembers the results of somewhat more
-ANSWER_S: Final = 1.0  # for the answer of one member, which may be stalled
+ROUND_TRIPS: Final = 4  # that a default timeout allows for on a slow store: a redirect, a session, and a margin
 ELECTION_S: Final = 3.0  # how long to wait for a leader before the operation fails; most elections are shorter
 STATUS_RETRY_S: Final = 0.05
 STARTUP_S: Final = 25.0  # the most that is added to a default timeout while the store is starting
@@ -135,10 +135,12 @@ class StrongClient(StrongStore):
         """The deadline of a call. A timeout that the user has chosen is never extended.
 
         A default timeout allows for what a first call may have to wait for: creating the store takes about 40 fsyncs,
-        its replica may then move to another process, and a new node behind a NAT must first get its relays.
+        its replica may then move to another process, and a new node behind a NAT must first get its relays. It also
+        grows with the store's latency, or an overloaded store would only do work whose callers have given up.
         """
         if not isinstance(timeout_s, DefaultTimeout):
             return self._requests.deadline(timeout_s)
+        timeout_s = max(timeout_s, ROUND_TRIPS * self._requests.latency_s)
         if self._quorum_monitor.is_to_be_created:  # its first election and writes can be as slow as its creation
             timeout_s = max(timeout_s, self._least_wait_s)
         return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
@@ -399,7 +401,7 @@ class StrongClient(StrongStore):
 
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
         try:
-            answer = await self._requests.ask(make, max(ANSWER_S, self._least_wait_s), node_id)
+            answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
         except MinorityPartition:
             return None
         return answer if isinstance(answer, GroupDescription) else None
@@ -497,8 +499,8 @@ async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> 
 
 # -- requests to the group ---------------------------------------------------------------------------------------------
 
-ATTEMPT: Final = Backoff(1.0)  # for an answer, before another member is asked; it grows only for large requests
-QUESTION: Final = Backoff(1.0, 4.0)  # the same for a single question; the longest is for the slowest links
+MAX_LATENCY_S: Final = 4.0  # limits how far slow answers stretch timeouts
+ATTEMPT: Final = Backoff(1.0)  # for an answer, before another member is asked; it doubles only for large requests
 LOST_ATTEMPT_S: Final = 0.2  # the same for a member whose connection broke, if no other member is known
 RETRY: Final = Backoff(0.02, 0.2)  # between attempts while no leader is known
 NEVER: Final = float("inf")
@@ -511,6 +513,7 @@ BATCH_CALLS: Final = 1024
 UNKNOWN: Final = "if this was a write, it may or may not have taken effect"
 
 MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | ManageGroup
+_Answers = asyncio.Queue[tuple[str, StrongMessage | NetworkError]]  # each with the member that was asked
 
 
 class Deadline(NamedTuple):
@@ -558,13 +561,13 @@ class GroupRequests:
         self._tickets = count(1)
         self._attempts: dict[int, _Attempt] = {}
         # by ticket: requests that were sent again, but which the late answer still resolves
-        self.late: dict[int, list[GroupRequest]] = {}
+        self.late: dict[int, _Attempt] = {}
         self._collected: dict[type[SubmitCommands | SubmitReads], list[GroupRequest]] = {
             SubmitCommands: [],
             SubmitReads: [],
         }
-        self._questions: dict[int, tuple[str, asyncio.Future[StrongMessage]]] = {}
-        self._question_s = QUESTION.first_s  # the timeout of a single question, adapted to the last answers
+        self._questions: dict[int, _Question] = {}
+        self.latency_s = 0.0  # of the leader's recent answers
         self._next_index = 0
         self._retry_s = RETRY.first_s
         # by node: when its connection broke; removed when the node is heard from again
@@ -579,6 +582,11 @@ class GroupRequests:
         """The deadline of a call that begins now."""
         at = self._clock() + timeout_s
         return Deadline(at, at + grace_s)
+
+    @property
+    def attempt_s(self) -> float:
+        """How long to wait for a member. Repeating requests to a leader that is only slow would add to its load."""
+        return max(ATTEMPT.first_s, 2 * self.latency_s)
 
     def longest_wait_s(self, deadline: Deadline) -> float:
         return deadline.latest - self._clock()
@@ -626,8 +634,8 @@ class GroupRequests:
             batch = _first_batch(waiting)
             waiting = waiting[len(batch) :]
             ticket = next(self._tickets)
-            until = now + (LOST_ATTEMPT_S if is_lost else batch[0].attempt_s)
-            self._attempts[ticket] = _Attempt(target, until, batch, make)
+            until = now + (LOST_ATTEMPT_S if is_lost else max(batch[0].attempt_s, self.attempt_s))
+            self._attempts[ticket] = _Attempt(target, now, until, batch, make)
             for request in batch:
                 request.sent += 1
             self._send(target, make(ticket, [request.data for request in batch]))
@@ -710,13 +718,11 @@ class GroupRequests:
     def receive(self, node_id: str, message: StrongMessage) -> None:
         """Handle a member's answer."""
         self._lost.pop(node_id, None)
-        if isinstance(message, CommandResults) and message.ticket in self._attempts:
-            attempt = self._attempts.pop(message.ticket)
-            self._leader = node_id
-            self._retry_s = RETRY.first_s
-            _resolve(attempt.requests, message.results)
-        elif isinstance(message, CommandResults):
-            _resolve(self.late.pop(message.ticket, []), message.results)
+        if isinstance(message, CommandResults):
+            attempt = self._attempts.pop(message.ticket, None) or self.late.pop(message.ticket, None)
+            if attempt is not None:
+                self._leader_answered(node_id, attempt.sent_at)
+                _resolve(attempt.requests, message.results)
         elif isinstance(message, NotLeader):
             self._redirect(node_id, message)
         elif isinstance(message, StrongRefused) and message.ticket == WRITE_FAILED:
@@ -724,9 +730,19 @@ class GroupRequests:
         elif isinstance(message, StrongRefused):
             self._refused(message)
         elif isinstance(message, LeasesRenewed | GroupDescription):
-            _, future = self._questions.pop(message.ticket, ("", None))
-            if future is not None and not future.done():
-                future.set_result(message)
+            self._answer_question(message.ticket, message)
+
+    def _leader_answered(self, node_id: str, sent_at: float) -> None:
+        self._leader = node_id
+        self._retry_s = RETRY.first_s
+        self.latency_s = min(max(self._clock() - sent_at, self.latency_s / 2), MAX_LATENCY_S)
+
+    def _answer_question(self, ticket: int, answer: StrongMessage | NetworkError) -> None:
+        question = self._questions.pop(ticket, None)
+        if question is not None:
+            question.answers.put_nowait((question.node_id, answer))
+            if isinstance(answer, LeasesRenewed):
+                self._leader_answered(question.node_id, question.sent_at)
 
     def _refused(self, message: StrongRefused) -> None:
         """Handle a refusal. It may concern one of several requests in the message, so send each of them alone."""
@@ -737,18 +753,14 @@ class GroupRequests:
                 self._attempt([request], attempt.make)
         elif requests:
             requests[0].future.set_exception(Refused(message.reason))
-        _, future = self._questions.pop(message.ticket, ("", None))
-        if future is not None and not future.done():
-            future.set_exception(Refused(message.reason))
+        self._answer_question(message.ticket, Refused(message.reason))
 
     def _redirect(self, node_id: str, message: NotLeader) -> None:
         if message.leader and message.leader != node_id and not self._is_lost(message.leader, DOUBTED_S):
             self._leader = message.leader
         else:
             self._forget_leader(node_id)
-        _, future = self._questions.pop(message.ticket, ("", None))
-        if future is not None and not future.done():
-            future.set_result(message)
+        self._answer_question(message.ticket, message)
         failure = self._failures.pop(node_id, "")
         if (attempt := self._attempts.pop(message.ticket, None)) is not None:
             for request in attempt.requests:
@@ -785,10 +797,8 @@ class GroupRequests:
         for ticket in [ticket for ticket, attempt in self._attempts.items() if attempt.node_id == node_id]:
             attempt = self._attempts.pop(ticket)
             self._attempt(attempt.requests, attempt.make)
-        for ticket in [ticket for ticket, (asked, _) in self._questions.items() if asked == node_id]:
-            _, future = self._questions.pop(ticket)
-            if not future.done():
-                future.set_result(NotLeader(ticket, "", []))
+        for ticket in [ticket for ticket, question in self._questions.items() if question.node_id == node_id]:
+            self._answer_question(ticket, NotLeader(ticket, "", []))
 
     # -- without a leader ----------------------------------------------------------------------------------------------
 
@@ -820,7 +830,15 @@ class GroupRequests:
     async def ask(self, make: Callable[[int], MemberRequest], timeout_s: float, node_id: str = "") -> StrongMessage:
         """Ask the leader, or only the member ``node_id``. Raises ``MinorityPartition``."""
         self._thread.check()
-        deadline = self._clock() + timeout_s
+        answers: _Answers = asyncio.Queue()
+        try:
+            return await self._ask_until(self._clock() + timeout_s, make, node_id, answers)
+        finally:
+            self._questions = {ticket: each for ticket, each in self._questions.items() if each.answers is not answers}
+
+    async def _ask_until(
+        self, deadline: float, make: Callable[[int], MemberRequest], node_id: str, answers: _Answers
+    ) -> StrongMessage:
         missed: dict[str, Sequence[str]] = {}
         indexes = count(next(self._tickets))  # a question with a short timeout must not always begin at the same member
         while self._is_closed is None:
@@ -829,13 +847,13 @@ class GroupRequests:
                 break
             target = node_id or self._target(next(indexes))
             if target:
-                answer = await self._ask_once(target, make, min(left_s, self._question_s))
+                sender, answer = await self._ask_once(target, make, min(left_s, self.attempt_s), answers)
                 if answer is not None and (node_id or not isinstance(answer, NotLeader)):
                     return answer
                 if isinstance(answer, NotLeader) and answer.voters:
                     missing = self.missing(answer.voters)
                     if missing:
-                        missed[target] = missing
+                        missed[sender] = missing
             # ``members`` creates the store, which a question to one node must not do
             if not node_id and not self._leader:
                 missing = self._missed_by_all(self.members(), missed)
@@ -845,41 +863,36 @@ class GroupRequests:
         raise self._is_closed or _no_answer(is_sent=True)
 
     async def _ask_once(
-        self, target: str, make: Callable[[int], MemberRequest], timeout_s: float
-    ) -> StrongMessage | None:
-        ticket = next(self._tickets)
-        future: asyncio.Future[StrongMessage] = self._loop.create_future()
-        self._questions[ticket] = target, future
-        began = self._clock()
-        self._send(target, make(ticket))
+        self, target: str, make: Callable[[int], MemberRequest], timeout_s: float, answers: _Answers
+    ) -> tuple[str, StrongMessage | None]:
+        """Return the next answer and its sender. It may be the late answer to an earlier attempt."""
+        if answers.empty():
+            ticket = next(self._tickets)
+            self._questions[ticket] = _Question(target, self._clock(), answers)
+            self._send(target, make(ticket))
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await future
+                sender, answer = await answers.get()
         except TimeoutError:
             self._forget_leader(target)
-            self._question_s = QUESTION.longer(self._question_s)
-            return None
-        else:
-            # Only a renewal waits for a majority. Other answers take half as long, and must not shorten the timeout.
-            least_s = QUESTION.first_s if isinstance(answer, LeasesRenewed) else self._question_s
-            self._question_s = max(least_s, QUESTION.longer(self._clock() - began))
-            return answer
-        finally:
-            self._questions.pop(ticket, None)
+            return target, None
+        if isinstance(answer, NetworkError):
+            raise answer
+        return sender, answer
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> bool:
         """Returns whether to call this again in the next tick, because requests are open."""
-        for ticket, requests in list(self.late.items()):
-            if all(request.future.done() for request in requests):
+        for ticket, attempt in list(self.late.items()):
+            if all(request.future.done() for request in attempt.requests):
                 del self.late[ticket]
         for ticket, attempt in list(self._attempts.items()):
             waiting = self._unanswered_of(attempt.requests)
             if now > attempt.until:
                 del self._attempts[ticket]
                 if waiting and not self._is_lost(attempt.node_id, LISTED_S):
-                    self.late[ticket] = attempt.requests
+                    self.late[ticket] = attempt
                     for request in waiting:
                         if len(request.data) > BATCH_BYTES:  # repeated copies of it would fill a slow link
                             request.attempt_s = ATTEMPT.longer(request.attempt_s)
@@ -898,9 +911,8 @@ class GroupRequests:
         for attempt in self._attempts.values():
             self._unanswered_of(attempt.requests)
         self._attempts.clear()
-        for _, future in self._questions.values():
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
+        for ticket in list(self._questions):
+            self._answer_question(ticket, type(error)(*error.args))
 
 
 class GroupRequest:
@@ -947,22 +959,22 @@ class GroupRequest:
             self.deadline = Deadline(now, now)
 
 
-class _Attempt:
+class _Attempt(NamedTuple):
     """A message to one member, which should answer before ``until``."""
 
-    __slots__ = ("make", "node_id", "requests", "until")
+    node_id: str
+    sent_at: float
+    until: float
+    requests: list[GroupRequest]
+    make: Callable[[int, list[bytes]], MemberRequest]
 
-    def __init__(
-        self,
-        node_id: str,
-        until: float,
-        requests: list[GroupRequest],
-        make: Callable[[int, list[bytes]], MemberRequest],
-    ) -> None:
-        self.node_id = node_id
-        self.until = until
-        self.requests = requests
-        self.make = make
+
+class _Question(NamedTuple):
+    """One attempt of ``GroupRequests.ask``. All attempts of a call share ``answers``."""
+
+    node_id: str
+    sent_at: float
+    answers: _Answers
 
 
 def _resolve(requests: list[GroupRequest], results: list[bytes]) -> None:

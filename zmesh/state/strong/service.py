@@ -87,6 +87,7 @@ STRONG_STORE: Final = "strong store"  # the source of that incident
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves; the value is its incarnation
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 MAX_NODES_WATCHING_LEADER: Final = 16  # in a larger mesh, all members share the work of sending each change to watchers
+QUEUED: Final = (SubmitCommands, SubmitReads, CommandResults, RenewLeases, LeasesRenewed)
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
 
 
@@ -336,7 +337,7 @@ class StrongService:
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
         self._timers.wake()
-        if node_id == self._own and isinstance(message, SubmitCommands | SubmitReads | CommandResults):
+        if node_id == self._own and isinstance(message, QUEUED):
             self._receive(node_id, message)  # these are only queued: nobody is called back in this tick of the loop
         elif node_id == self._own:
             self._loop.call_soon(self._receive, node_id, message)

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext, suppress
+from math import inf
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -295,10 +296,9 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
 # -- leases of this node -----------------------------------------------------------------------------------------------
 
 TICK_S: Final = 0.05  # while somebody relies on a lease: no timer counts the time in which the machine sleeps
-ASK_S: Final = 1.0  # timeout of a renewal, before the next attempt; longer for long leases
-RENEWAL_TIMEOUT_DIVISOR: Final = (
-    4  # the part of a lease's duration that a renewal may take; twice that if the last was slow
-)
+ASK_S: Final = 1.0  # the shortest timeout of a renewal
+OVERLAPPING_RENEWALS: Final = 4  # how many are sent within a lease's duration while none is answered
+NO_RENEWAL: Final = "the Raft store did not respond in time"
 MEASURED: Final = 5  # the last renewals, which show how slow the store is
 
 END_AGAIN_S: Final = 0.5  # before the next attempt to revoke a lease
@@ -328,7 +328,7 @@ class HeldLeases:
         self._is_closed = False
         self._has_changed = asyncio.Event()
         self._failure: NetworkError | None = None  # the error of the last renewal
-        self._failures = 0  # in a row
+        self._measured_at = -inf  # when the last renewal in ``_took_s`` was answered
         self._took_s = deque([0.0] * MEASURED, MEASURED)
         # How long renewals take now. The slowest is left out: one election or pause does not make the store slow.
         # Two quick ones in a row end a slowness: long leases are seldom renewed, so five would take long.
@@ -371,7 +371,7 @@ class HeldLeases:
         while self._to_revoke:
             lease = next(iter(self._to_revoke))
             try:
-                await self._revoke(lease, ASK_S)
+                await self._revoke(lease, ANSWER_S)
             except MinorityPartition:
                 await asyncio.sleep(END_AGAIN_S)
                 continue
@@ -380,19 +380,24 @@ class HeldLeases:
             del self._to_revoke[lease]
 
     async def _renew(self) -> None:
+        renewal: asyncio.Task[None] | None = None
+        sent_at = 0.0
         while self._held:
             now = self._clock()
-            if over := [number for number, (lease, _) in self._held.items() if not lease.is_held(now)]:
-                why = self._failure or "this process was stalled"
+            is_waiting = renewal is not None and not renewal.done()
+            if over := [number for number in self._held if self._is_over(number, now, is_waiting)]:
+                why = self._failure or (NO_RENEWAL if is_waiting else "this process was stalled")
                 logger.warning(
                     "this node's locks, elections or session could not be renewed, and have expired: %s", why
                 )
                 self._drop(over, f"its lease could not be renewed in time: {why}")
-            due = [number for number, (lease, _) in self._held.items() if now >= lease.renew_at]
-            if due:  # with those that would become due meanwhile: on a slow link they could not wait for their turn
-                answered_at = now + self._took_s[-1]
-                due = [number for number, (lease, _) in self._held.items() if answered_at >= lease.renew_at]
-                await self._ask(now, due)
+            answered_at = now + self._took_s[-1]  # the slower the store, the earlier a renewal must be sent
+            due = [number for number, (lease, _) in self._held.items() if answered_at >= lease.renew_at]
+            ttl_s = min((self._held[number][0].ttl_s for number in due), default=inf)
+            # An overdue renewal is not abandoned for the next one: its answer still extends the leases.
+            if due and (not is_waiting or now >= sent_at + ttl_s / OVERLAPPING_RENEWALS):
+                sent_at = now
+                renewal = self._tasks.spawn(self._ask(due, max(ASK_S, ttl_s)), "lease renewal")
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
             leases = [lease for lease, _ in self._held.values()]
@@ -401,21 +406,23 @@ class HeldLeases:
                     async with asyncio.timeout(min(lease.renew_at for lease in leases) - self._clock()):
                         await self._has_changed.wait()
 
-    async def _ask(self, asked_at: float, leases: list[int]) -> None:
-        timeout_s = min(self._held[lease][0].ttl_s for lease in leases) / RENEWAL_TIMEOUT_DIVISOR
-        if self._failures > 1 or 2 * self._took_s[-1] > timeout_s:
-            left_s = min(lease.ends_at for lease, _ in self._held.values()) - asked_at
-            timeout_s = max(timeout_s, min(2 * timeout_s, left_s))
+    def _is_over(self, number: int, now: float, is_waiting: bool) -> bool:
+        """A holder is told at once. A candidate keeps its place a little longer if a renewal may still succeed."""
+        grace_s = ASK_S if is_waiting and number not in self._names else 0.0
+        return not self._held[number][0].is_held(now - grace_s)
+
+    async def _ask(self, leases: list[int], timeout_s: float) -> None:
+        asked_at = self._clock()
         try:
-            renewed = await self._renew_all(leases, max(ASK_S, timeout_s))
+            renewed = await self._renew_all(leases, timeout_s)
         except NetworkError as error:
             self._failure = error
-            self._failures = self._failures + 1
             return  # the next iteration tries again, until the lease expires
         self._failure = None
-        self._failures = 0
-        self._took_s.append(self._clock() - asked_at)
-        self.renewal_s = min(sorted(self._took_s)[-2], max(self._took_s[-1], self._took_s[-2]))
+        if asked_at >= self._measured_at:  # renewals that have waited for the same outage count once
+            self._measured_at = self._clock()
+            self._took_s.append(self._measured_at - asked_at)
+            self.renewal_s = min(sorted(self._took_s)[-2], max(self._took_s[-1], self._took_s[-2]))
         for lease in renewed:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
@@ -502,11 +509,13 @@ def _checked_ttl(ttl_s: object) -> float:
 
 ANSWER_S: Final = TIMEOUT_S  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
+# What a lock stands for, by the parts of its prefix before and after the name.
 HELD: Final = {
-    "~lock": "the lock",
-    "~leader": "the leadership of",
-    "~work": "the singleton",
-}  # by the first part of the key
+    ("~lock", ""): "the lock",
+    ("~leader", ""): "the leadership of",
+    ("~work", "queue"): "the singleton",
+    ("~work", "node"): "its keys of the actor",
+}
 
 
 class LocalLock:
@@ -567,8 +576,9 @@ class LocalLock:
             if before is None:
                 self._client.held_leases.rely_on(self._lease, self._validity_s)
                 kind, _, remainder = self._prefix.partition("/")
-                if kind in HELD:
-                    self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {remainder.partition('/')[0]!r}")
+                name, _, remainder = remainder.partition("/")
+                if held := HELD.get((kind, remainder.partition("/")[0])):
+                    self._client.held_leases.name(self._lease.lease_id, f"{held} {name!r}")
                 self.fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
                 return True
             if self._timeout_s == 0:
