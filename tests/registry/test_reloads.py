@@ -12,7 +12,7 @@ pytestmark = pytest.mark.computes
 
 
 async def announce(supervisor, prefix):
-    agent = await supervisor.register_agent(1, metadata={"zmesh.reloading": prefix})
+    agent = await supervisor.register_agent(1, metadata={"workers.reloading": prefix})
     await asyncio.sleep(SETTLED_S)
     return agent
 
@@ -29,7 +29,7 @@ async def test_a_call_waits_for_the_new_worker_but_not_after_the_reload(mesh):
     assert calling.result() == 2
     assert await took_s(failure_of(a.remote("absent", timeout_s=3.0)())) == pytest.approx(3.0, abs=0.1)
     assert await took_s(a.functions("absent")) == pytest.approx(30.0, abs=0.1)
-    del agent.metadata["zmesh.reloading"]
+    del agent.metadata["workers.reloading"]
     assert await took_s(failure_of(a.remote("absent")())) < 1.0
 
 

@@ -138,12 +138,16 @@ def test_a_busy_pool_does_not_keep_a_stopped_node_alive(tmp_path: Path) -> None:
     busy = """
     from concurrent.futures import ProcessPoolExecutor
     pool = ProcessPoolExecutor(1)
-    note(pool.submit(os.getpid).result())
-    pool.submit(time.sleep, 1000)
+
+    @zmesh.function
+    def occupy() -> None:
+        note(pool.submit(os.getpid).result())
+        pool.submit(time.sleep, 1000)
     """
     write_app(tmp_path, busy)
     with start_node(tmp_path, "--agent", "app") as node:
         node.event("banner")
+        call(tmp_path, "occupy")
         node.signal(signal.SIGTERM)
         assert node.wait() == (0, "")
         assert not is_running(int(notes(tmp_path)[0]))

@@ -202,6 +202,7 @@ def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]
     try:
         yield
     finally:
+        os.write(wake_writer, b"w")  # closing is not enough, because a forked process may have a copy
         os.close(wake_writer)
         thread.join()
         os.close(wake_reader)

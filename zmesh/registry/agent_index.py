@@ -16,7 +16,7 @@ MAX_CACHED_GROUPS: Final = 4096  # groups whose queues are cached
 Entry = tuple[int, str, bool, int]  # agent id, node id, healthy, weight
 Key = TypeVar("Key", bound=Hashable)
 # In the metadata of a supervisor's agent, while it replaces all its workers. The value is the prefix of their names.
-RELOADING_KEY = "zmesh.reloading"
+RELOADING_KEY = "workers.reloading"
 
 
 class AgentIndex:

@@ -51,7 +51,7 @@ def test_calls_wait_for_a_reload_which_does_not_wait_for_a_stream(tmp_path: Path
             soon(lambda: notes(tmp_path) == ["start 1", "stop 1", "start 2"], "the worker is not replaced")
             with pytest.raises(zmesh.NetworkError):
                 next(ticks)
-            assert "zmesh.reloading" in mesh.registry.agents("echo")[0].metadata
+            assert "workers.reloading" in mesh.registry.agents("echo")[0].metadata
             (tmp_path / "go").touch()
             assert mesh.remote("whoami", timeout_s=PATIENCE_S)()[2] == 2
             soon(lambda: not mesh.registry.agents("echo")[0].metadata, "the reload does not end")
