@@ -14,7 +14,7 @@ from itertools import count
 from typing import Final
 from weakref import WeakSet
 
-from zmesh import Agent, AgentNetwork, IncidentKind
+from zmesh import Agent, AgentNetwork, IncidentKind, NodeStatus
 from zmesh.base.config import parse_advertised, parse_listen
 from zmesh.coordinator.coordination import add_drainable
 from zmesh.errors import ConfigurationError
@@ -40,7 +40,8 @@ CRASH_LOOP_EXITS: Final = 3  # in a row
 KILL_MARGIN_S: Final = STOP_MARGIN_S + 2.0  # after the grace period; a worker's own watchdog says where it hangs
 HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
 RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on their way to an old worker
-RELOAD_STEP_S: Final = 0.6  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
+RELOAD_STEP_S: Final = 0.5  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
+REMOVAL_S: Final = 1.5  # for the mesh to notice that a worker was killed
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
@@ -326,9 +327,10 @@ class Supervisor:
         worker.request_stop(skips_grace_period=True)
         await worker.wait_for_quick_exit(node_of(self._network).plane.runtime.with_min_wait(RELOAD_STEP_S))
         await self._await_exit(worker, 0, "delayed the reload: killed")
-        if worker.has_failed:  # its successor joins sooner if the mesh has already removed it
-            node_of(self._network).control.disconnected(worker.name)
-            await asyncio.sleep(self._network.config.effective_timings.heartbeat_interval_s)
+        # Until the mesh has removed a killed worker, it takes the successor's traffic for a sign of the old one's life.
+        table = self._network.registry.table
+        if listed := table.nodes.get(worker.name):
+            await table.wait_at_most(lambda: listed.status is NodeStatus.DISCONNECTED, REMOVAL_S, "")
 
     async def _dismiss(self, number: int) -> WorkerProcess:
         """End the keeper of a number. Returns its worker, which may still run."""
