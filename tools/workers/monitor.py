@@ -25,7 +25,7 @@ from zmesh.node.network import node_of
 from zmesh.tools.hang_watchdog import HANG_SIGNAL
 from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unfit
 from zmesh.tools.workers.process import WorkerProcess
-from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET, TIMESTAMP
+from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET
 
 INTERRUPT_TIMEOUT_S: Final = 2.0  # for the loop to run again after the signal
 EVICTION_TIMEOUT_S: Final = 5.0  # by which an unavailable store may delay the kill
@@ -58,25 +58,22 @@ class HangMonitor:
                 last_tick = self._last_tick
                 hang = await self._interrupt()
                 report(self._worker, Unfit(hang.reason, hang.stack))
-                if self._timestamp(LOOP_OFFSET) == last_tick:
+                if self._worker.timestamp(LOOP_OFFSET) == last_tick:
                     return await self._kill(hang)
                 self._worker.receive(Unfit(hang.reason, hang.stack))
                 self._is_hung.clear()
         finally:
             self._timers.remove(self._check)
 
-    def _timestamp(self, offset: int) -> float:
-        file = self._worker.pulse_file
-        return 0.0 if file is None else float(TIMESTAMP.unpack(os.pread(file, TIMESTAMP.size, offset))[0])
-
     def _check(self, now: float) -> float:
         # A longer gap means that the supervisor was suspended, and the worker probably too.
         elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
         self._checked_at = now
-        tick = self._timestamp(LOOP_OFFSET)
+        tick = self._worker.timestamp(LOOP_OFFSET)
         self._silent_s = self._silent_s + elapsed_s if tick and tick == self._last_tick else 0.0
         self._last_tick = tick
-        self._worker.is_answering = self._silent_s < BLOCKED_CHECKS * self._timers.idle_interval_s
+        if self._silent_s >= BLOCKED_CHECKS * self._timers.idle_interval_s:
+            self._worker.stalled_tick = tick
         if self._worker.is_stopping:
             self._stopping_s += elapsed_s
         config = self._node.config
@@ -88,7 +85,7 @@ class HangMonitor:
     async def _interrupt(self) -> Hang:
         worker = self._worker
         reason = f"did not answer for {self._silent_s:.0f} s (see --hang-timeout-s)"
-        is_gil_free = time.monotonic() - self._timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s
+        is_gil_free = time.monotonic() - self._worker.timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s
         thread = worker.pid if is_gil_free else await _computing_thread(worker.pid)
         file = worker.pulse_file or -1
         start = os.lseek(file, 0, os.SEEK_END)

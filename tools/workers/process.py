@@ -16,7 +16,7 @@ from zmesh.tools.hash_seed import variables_for
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
-from zmesh.tools.workers.pulse import open_pulse_file
+from zmesh.tools.workers.pulse import LOOP_OFFSET, TIMESTAMP, open_pulse_file
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
@@ -86,7 +86,7 @@ class WorkerProcess:
         self.failure: FatalError | None = None
         self.is_drained = False
         self.pulse_file: int | None = None
-        self.is_answering = True  # its event loop has run in the last few seconds
+        self.stalled_tick: float | None = None  # the last tick of its event loop before a silence of several seconds
         self.unfit: channel.Unfit | None = None  # the first reason to replace it
         self.is_stopping = False
         self._runs_shutdown_code = False
@@ -99,6 +99,14 @@ class WorkerProcess:
     @property
     def is_serving(self) -> bool:
         return self.ready is not None and not (self.is_stopping or self.has_exited)
+
+    @property
+    def is_answering(self) -> bool:
+        return self.timestamp(LOOP_OFFSET) != self.stalled_tick
+
+    def timestamp(self, offset: int) -> float:
+        file = self.pulse_file
+        return 0.0 if file is None else float(TIMESTAMP.unpack(os.pread(file, TIMESTAMP.size, offset))[0])
 
     @property
     def has_failed(self) -> bool:

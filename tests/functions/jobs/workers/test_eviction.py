@@ -20,9 +20,13 @@ async def two_jobs(mesh):
     labels = {}
 
     @zmesh.function(durable=True, retries=1, backoff_s=100)
-    async def work(number: int) -> None:
+    async def work(context: zmesh.Context, number: int) -> None:
         labels[number] = dict(filter(None, (read_label(frame.name) for frame in traceback.extract_stack())))
-        await asyncio.Event().wait()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if context.is_cancelled:
+                await asyncio.sleep(10)
 
     async def evict(*, name="worker", is_certain=True, has_suspect=True):
         suspects = labels[0] if has_suspect else {}
@@ -69,3 +73,11 @@ async def test_a_job_moves_for_free_until_its_tenth_start_unless_another_job_is_
     assert (await job.status()).starts == 10
     await evict()
     assert (await job.status()).starts == 11
+
+
+@simulated
+async def test_a_cancelled_job_that_is_cleaning_up_stays_cancelled(mesh):
+    _, job, evict = await two_jobs(mesh)
+    await job.cancel()
+    await evict()
+    assert (await job.status()).state == "cancelled"
