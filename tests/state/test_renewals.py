@@ -1,0 +1,70 @@
+"""When a node renews its leases, and what becomes of renewals that are not answered, on the virtual clock."""
+
+import asyncio
+
+import pytest
+
+from tests.support.directed import directed
+from zmesh.base.incidents import IncidentLog
+from zmesh.errors import NotJoined
+from zmesh.state.protocol.kv_codec import RenewLeases
+from zmesh.state.protocol.kv_store import HeldLease
+from zmesh.state.strong.client import GroupRequests
+from zmesh.state.strong.store import HeldLeases
+
+pytestmark = pytest.mark.computes
+
+
+async def renew_for_15_s(latency_s, name="the lock"):
+    """Hold a lease of 12 s. Returns the times of its renewals and of its loss, and the measured latency."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    sent = []
+    lost = []
+
+    async def renew(leases, _timeout_s):
+        sent.append(clock() - began)
+        await asyncio.sleep(latency_s)
+        return leases
+
+    held = HeldLeases(clock, renew, None, IncidentLog(lambda _incident: None))
+    held.hold(HeldLease(1, 12.0, began), lambda: lost.append(clock() - began))
+    if name:
+        held.name(1, name)
+    await asyncio.sleep(15.0)
+    held.stop_renewing(1)
+    await held.close()
+    return sent, lost, held.renewal_s
+
+
+@pytest.mark.parametrize(("latency_s", "times"), [(0.0, [4, 8, 12]), (1.0, [4, 7, 10, 13])])
+@directed
+async def test_a_renewal_is_sent_earlier_by_the_time_that_the_last_one_took(mesh, latency_s, times):
+    sent, lost, measured_s = await renew_for_15_s(latency_s)
+    assert sent == pytest.approx(times, abs=0.25)
+    assert lost == []
+    assert measured_s == pytest.approx(latency_s, abs=0.01)
+
+
+@pytest.mark.parametrize(("name", "lost_at"), [("the lock", 12.0), ("", 13.0)])
+@directed
+async def test_unanswered_renewals_overlap_and_only_a_candidate_waits_beyond_its_lease(mesh, name, lost_at):
+    sent, lost, _ = await renew_for_15_s(100.0, name)
+    assert sent[:3] == pytest.approx([4, 7, 10], abs=0.25)
+    assert lost == pytest.approx([lost_at], abs=0.1)
+
+
+@directed
+async def test_a_renewal_is_repeated_when_its_member_is_lost_and_fails_when_the_node_leaves(mesh):
+    loop = asyncio.get_running_loop()
+    sent = []
+    requests = GroupRequests(loop, loop.time, lambda node_id, _: sent.append(node_id), lambda: ["b"], lambda _: ())
+    renewal = asyncio.create_task(requests.ask(lambda ticket: RenewLeases(ticket, [1]), 10.0))
+    for lost, count in [("a", 1), ("c", 1), ("b", 2)]:
+        await asyncio.sleep(0.1)
+        requests.node_lost(lost)
+        await asyncio.sleep(0.1)
+        assert len(sent) == count
+    requests.close(NotJoined("this node has left"))
+    with pytest.raises(NotJoined):
+        await asyncio.wait_for(renewal, 0.1)
