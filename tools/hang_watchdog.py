@@ -2,30 +2,43 @@
 
 A signal handler raises an exception in that code. This works wherever Ctrl-C does: in Python loops, in system calls and
 in regular expressions. It does not work in C code that ignores signals, nor while another thread holds the GIL.
+
+Unless the user has set the timeout, slow code is *spared* for as long as its work can still succeed. The control thread
+decides that, and has to renew its decision, so code that holds the GIL is not spared.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import signal
+import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
+from traceback import walk_stack
 from types import FrameType
 from typing import Final
 
-from zmesh import AgentNetwork
+from zmesh import AgentMessage, AgentNetwork, NodeStatus
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
 from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_stack, frame_stack
 from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
+from zmesh.node.own_record import REPLACEMENT_S
 
 _log = logging.getLogger("zmesh.node")
 
-HANG_SIGNAL: Final = signal.SIGVTALRM  # applications use SIGALRM and SIGUSR1 themselves
-MAX_TIMER_S: Final = 1e8  # macOS refuses more
+HANG_SIGNAL: Final = signal.SIGVTALRM  # Applications use SIGALRM and SIGUSR1 themselves.
+MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
+MAX_BLOCK_S: Final = 60.0  # After this time, a job moves to another worker in any program.
+MAX_GIL_S: Final = 8.0  # Spared code may hold the GIL for this long at a time.
+DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
 
 class WorkerHung(Exception):
@@ -39,17 +52,32 @@ class HangWatchdog:
     counts the time for which the process or the machine is suspended.
     """
 
-    def __init__(self, network: AgentNetwork) -> None:
-        self._timers = node_of(network).plane.runtime.timers
+    _fallback_limit_s = inf  # This limits code whose work has no deadline.
+
+    def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
+        """A strict watchdog spares nothing."""
+        runtime = node_of(network).plane.runtime
+        runtime.max_block_s = 0.0 if is_strict else MAX_BLOCK_S + REPLACEMENT_S
+        self._is_strict = is_strict
+        self._registry = network.registry
+        self._timers = runtime.timers
         self._timeout_s = network.config.hang_timeout_s
-        self._limit_s = max(self._timeout_s, BLOCKED_CHECKS * self._timers.idle_interval_s)
+        self._limit_s = max(self._timeout_s or inf, BLOCKED_CHECKS * self._timers.idle_interval_s)
         self._loop_thread = threading.get_ident()
-        self._signals = 0  # that the control thread has sent during the present block
-        self._cpu_time_s = 0.0  # of the loop's thread, at the last tick
+        self._begin_interval()
+
+    def _begin_interval(self) -> None:
+        """Note that the loop runs. pydevd, the debugger of VS Code and PyCharm, also stops the control thread."""
+        self._ticked_at = time.monotonic()
+        self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
+        self._signal_after_s = self._limit_s
+        self._has_logged = False
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         signal.signal(HANG_SIGNAL, self._interrupt)
+        for name in ("execv", "execve"):  # All other ``os.exec*`` functions call these.
+            setattr(os, name, partial(_exec_without_timer, getattr(os, name)))
         blocked_loop_callbacks[self._loop_thread] = self._on_blocked
         self._tick(time.monotonic())
         self._timers.add(self._tick, self._timers.idle_interval_s / 2)
@@ -61,22 +89,47 @@ class HangWatchdog:
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
     def _tick(self, now: float) -> float:
-        self._signals = 0
+        self._begin_interval()
         self._cpu_time_s = time.thread_time()
         signal.setitimer(signal.ITIMER_VIRTUAL, min(self._limit_s, MAX_TIMER_S), 1.0)
         return self._timers.next_idle_check(now)
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
-        """Called on the control thread. It logs the stack itself, because incidents are logged by the blocked loop."""
-        if blocked_s >= self._limit_s * (self._signals + 1):
-            self._signals += 1
+        """Runs on the control thread. It logs the stack itself, because incidents are logged by the blocked loop."""
+        if time.monotonic() - self._ticked_at >= self._limit_s / 2 and not self._is_strict and self._spared_until != inf:
+            self._spared_until = self._spare(frame)
+        if blocked_s >= self._limit_s and self._spared_until != inf and not self._has_logged:
+            self._has_logged = True
             stack = format_stack(frame_stack(frame))
-            signal.pthread_kill(self._loop_thread, HANG_SIGNAL)
-            advice = "If it cannot be interrupted, use --workers, which replaces the process"
+            advice = "Run it in a thread. To end hangs sooner, use --workers and --hang-timeout-s"
             _log.error("this code has blocked the event loop for %.0f s. %s\n%s", blocked_s, advice, stack)
+        self._enforce(blocked_s)
+
+    def _spare(self, innermost: FrameType | None) -> float:
+        """Until when to spare the blocking code: 0 if its work has failed, and infinity if it is in a debugger."""
+        now = time.monotonic()
+        deadline = self._ticked_at + self._fallback_limit_s
+        for frame, _ in walk_stack(innermost):
+            if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
+                return inf
+            if label := read_label(frame.f_code.co_name):
+                can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
+                deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)
+                break
+            message = None if is_user_file(frame.f_code.co_filename) else frame.f_locals.get("message")
+            if isinstance(message, AgentMessage) and (remaining_s := message.remaining_s) is not None:
+                deadline = now + remaining_s
+                break
+        return now + MAX_GIL_S if now < deadline else 0.0
+
+    def _enforce(self, blocked_s: float) -> None:
+        if blocked_s >= self._signal_after_s and not self._spared_until:
+            self._signal_after_s = blocked_s + self._limit_s
+            signal.pthread_kill(self._loop_thread, HANG_SIGNAL)
 
     def _is_due(self) -> bool:
-        return self._signals > 0 or time.thread_time() - self._cpu_time_s >= self._limit_s
+        is_late = self._signal_after_s > self._limit_s or time.thread_time() - self._cpu_time_s >= self._limit_s
+        return is_late and time.monotonic() >= self._spared_until
 
     def _interrupt(self, _signum: int, frame: FrameType | None) -> None:
         caller = calling_frame(frame)
@@ -86,8 +139,14 @@ class HangWatchdog:
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
         job = RUNNING_JOB.get()
-        if job is not None:  # if it could catch the exception and continue, it would hang on each worker
+        if job is not None:  # If the job could catch the exception and continue, it would hang on each worker.
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])
             job.abort(failure)
         raise WorkerHung(reason)
+
+
+def _exec_without_timer(execute: Callable[..., None], *args: object, **kwargs: object) -> None:
+    """The timer survives ``exec`` but its handler does not, so the signal would kill the new program."""
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+    execute(*args, **kwargs)

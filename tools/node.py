@@ -282,7 +282,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
     if runs_user_code and network.config.hang_timeout_s and threading.current_thread() is threading.main_thread():
         from zmesh.tools.hang_watchdog import HangWatchdog
 
-        watchdog = HangWatchdog(network)
+        watchdog = HangWatchdog(network, is_strict=program.settings.hang_timeout_s is not None)
     echo = await register(network, echo_definition(MessagePrinter(log).show))
     async with contextlib.AsyncExitStack() as stack:
         clients = await stack.enter_async_context(accepting_clients(network, is_ready=False))

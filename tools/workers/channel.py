@@ -49,6 +49,7 @@ class Drain(_Message, frozen=True):
 
 class Stop(_Message, frozen=True):
     skips_grace_period: bool
+    only_if_idle: bool = False
 
 
 # -- to the supervisor -------------------------------------------------------------------------------------------------

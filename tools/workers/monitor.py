@@ -10,6 +10,7 @@ import re
 import signal
 import time
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from zmesh import AgentNetwork
@@ -25,14 +26,15 @@ from zmesh.node.network import node_of
 from zmesh.tools.hang_watchdog import HANG_SIGNAL
 from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unfit
 from zmesh.tools.workers.process import WorkerProcess
-from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET
+from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 
-INTERRUPT_TIMEOUT_S: Final = 2.0  # for the loop to run again after the signal
-EVICTION_TIMEOUT_S: Final = 5.0  # by which an unavailable store may delay the kill
-LATE_STOP_S: Final = 10.0  # after the grace period; the jobs must be evicted before the shutdown watchdog exits
+INTERRUPT_TIMEOUT_S: Final = 2.0  # The loop must run again this soon after the signal.
+EVICTION_TIMEOUT_S: Final = 5.0  # An unavailable store may delay the kill by this much.
+LATE_STOP_S: Final = 10.0  # Jobs are evicted this long after the grace period, before the shutdown watchdog exits.
 CPU_SAMPLE_S: Final = 2.0
-COMPUTING_TICKS: Final = 4  # of CPU time within a sample; a thread that waits for the GIL uses about one
-WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")  # release the GIL
+COMPUTING_TICKS: Final = 4  # A thread that only waits for the GIL uses about one tick of CPU time per sample.
+# A thread whose innermost frame is in one of these files has released the GIL.
+WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")
 
 
 class HangMonitor:
@@ -42,7 +44,9 @@ class HangMonitor:
     again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
     """
 
-    def __init__(self, network: AgentNetwork, worker: WorkerProcess) -> None:
+    def __init__(self, network: AgentNetwork, worker: WorkerProcess, on_spared: Callable[[], None]) -> None:
+        """``on_spared`` is called when a worker reaches the limit, but spares the code that blocks it."""
+        self._on_spared = on_spared
         self._node = node_of(network)
         self._timers = self._node.plane.runtime.timers
         self._worker = worker
@@ -77,9 +81,13 @@ class HangMonitor:
         if self._worker.is_stopping:
             self._stopping_s += elapsed_s
         config = self._node.config
-        is_late = self._silent_s >= config.hang_timeout_s or self._stopping_s >= config.grace_period_s + LATE_STOP_S
+        spared_until = self._worker.timestamp(SPARED_OFFSET)
+        excess_s = self._silent_s - config.hang_timeout_s
+        is_late = (excess_s >= 0 and now >= spared_until) or self._stopping_s >= config.grace_period_s + LATE_STOP_S
         if config.hang_timeout_s and is_late and not self._worker.is_answering:
             self._is_hung.set()
+        elif 0 <= excess_s < self._timers.idle_interval_s and now < spared_until < inf:
+            self._on_spared()
         return self._timers.next_idle_check(now)
 
     async def _interrupt(self) -> Hang:
@@ -90,15 +98,16 @@ class HangMonitor:
         file = worker.pulse_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         with contextlib.suppress(ProcessLookupError):
-            os.kill(thread or worker.pid, HANG_SIGNAL)  # given the id of a thread, Linux prefers that thread
+            os.kill(thread or worker.pid, HANG_SIGNAL)  # Given the id of a thread, Linux prefers that thread.
         await asyncio.sleep(INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(os.pread(file, MAX_LINE_BYTES, start), is_thread_known=thread is not None)
-        suspects = dict(filter(None, (read_label(name) for stack in stacks for _, _, name, _ in stack)))
+        labels = (read_label(name) for stack in stacks for _, _, name, _ in stack)
+        suspects = {label.uid: label.policy for label in labels if label}
         return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client
-        self._worker.send_signal(signal.SIGSTOP)  # its threads must not continue jobs that other workers have claimed
+        self._worker.send_signal(signal.SIGSTOP)  # Its threads must not continue jobs that other workers claim.
         if strong.exists:
             with contextlib.suppress(NetworkError, TimeoutError):
                 await asyncio.wait_for(evict_jobs(strong, hang), EVICTION_TIMEOUT_S)

@@ -1,6 +1,6 @@
 """How a worker shows its supervisor that it is well, without a wake-up or a message of its own.
 
-Both have the same anonymous file open. It begins with two timestamps, and ``faulthandler`` appends stacks to it.
+Both have the same anonymous file open. It begins with three timestamps, and ``faulthandler`` appends stacks to it.
 """
 
 from __future__ import annotations
@@ -14,22 +14,24 @@ import struct
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from types import FrameType
+from math import inf
 from typing import Final
 
 from zmesh import AgentNetwork
 from zmesh.base.process.portability import open_memory_file, resident_bytes
 from zmesh.functions.jobs.diagnostics.stacks import call_stack, format_stack
 from zmesh.functions.thread_pool import abandoned_calls
-from zmesh.tools.hang_watchdog import HANG_SIGNAL, HangWatchdog
+from zmesh.tools.framework.options import NodeSettings
+from zmesh.tools.hang_watchdog import DEBUGGER_FILES, HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
 from zmesh.tools.workers.channel import Unfit, encode
 
 _log = logging.getLogger("zmesh.node")
 
 TIMESTAMP: Final = struct.Struct("d")
-LOOP_OFFSET: Final = 0  # the last tick of the event loop; 0 during startup and shutdown code
-CONTROL_OFFSET: Final = 8  # when the control thread last saw the loop blocked, which shows that the GIL is free
-STACKS_OFFSET: Final = 16
+LOOP_OFFSET: Final = 0  # The event loop last ran at this time. It is 0 during startup and shutdown code.
+SPARED_OFFSET: Final = 8  # The blocking code is spared until this time. It is infinite in a debugger.
+CONTROL_OFFSET: Final = 16  # The control thread last saw the loop blocked at this time, so the GIL was free.
+STACKS_OFFSET: Final = 24
 MIB: Final = 2**20
 
 
@@ -46,12 +48,13 @@ def open_pulse_file() -> int:
 class Pulse(HangWatchdog):
     """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
 
-    def __init__(self, network: AgentNetwork, file: int, memory_limit: int | None, send: Callable[[bytes], None]):
-        super().__init__(network)
+    _fallback_limit_s = MAX_BLOCK_S
+
+    def __init__(self, network: AgentNetwork, file: int, settings: NodeSettings, send: Callable[[bytes], None]):
+        super().__init__(network, is_strict=settings.hang_timeout_s is not None)
         self._file = file
-        self._memory_limit = memory_limit
+        self._memory_limit = settings.worker_memory_limit
         self._send = send
-        self._ticked_at = 0.0
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -67,24 +70,25 @@ class Pulse(HangWatchdog):
                 os.pwrite(self._file, TIMESTAMP.pack(0.0), LOOP_OFFSET)
 
     def _tick(self, now: float) -> float:
-        self._ticked_at = time.monotonic()
-        os.pwrite(self._file, TIMESTAMP.pack(self._ticked_at), LOOP_OFFSET)
+        self._begin_interval()
+        os.pwrite(self._file, TIMESTAMP.pack(self._ticked_at) + TIMESTAMP.pack(self._spared_until), LOOP_OFFSET)
         if self._memory_limit and (used := resident_bytes()) > self._memory_limit:
             self._send(encode(Unfit(f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB")))
-        if abandoned_calls and self._timeout_s:
+        if abandoned_calls and self._timeout_s and self._spared_until != inf:
             self._check_threads(asyncio.get_running_loop().time())
         return self._timers.next_idle_check(now)
 
     def _check_threads(self, now: float) -> None:
-        limit_s = self._timeout_s / 2  # the thread has had its own time limit already
+        limit_s = self._timeout_s / 2  # The thread has had its own time limit already.
         for call in [call for call, since in abandoned_calls.items() if now - since >= limit_s]:
             del abandoned_calls[call]
-            if (stack := call_stack(call)) is not None:
+            stack = call_stack(call)
+            if stack is not None and (self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack)):
                 reason = f"has a thread that still runs {limit_s:g} s after its call or job timed out or was cancelled"
                 self._send(encode(Unfit(reason, format_stack(stack))))
 
-    def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
-        os.pwrite(self._file, TIMESTAMP.pack(time.monotonic()), CONTROL_OFFSET)
+    def _enforce(self, blocked_s: float) -> None:
+        os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)
 
     def _is_due(self) -> bool:
-        return time.monotonic() - self._ticked_at > self._timers.idle_interval_s  # else the loop has just recovered
+        return time.monotonic() - self._ticked_at > self._timers.idle_interval_s  # The loop may have just recovered.

@@ -27,7 +27,7 @@ from zmesh.tools.hash_seed import seed_of
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
-from zmesh.tools.workers.channel import Join, Load, Ready, Unfit
+from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unfit
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.monitor import HangMonitor
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
@@ -42,6 +42,7 @@ HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
 RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on their way to an old worker
 RELOAD_STEP_S: Final = 0.5  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
 REMOVAL_S: Final = 1.5  # for the mesh to notice that a worker was killed
+STAND_IN_POLL_S: Final = 1.0
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
@@ -97,6 +98,7 @@ class Supervisor:
         self._tried: set[int] = set()  # the numbers whose first worker has started, or has failed to
         self._first_round = asyncio.Event()
         self._all_started = asyncio.Event()
+        self._blocked = asyncio.Event()  # A worker is blocked by code that may still succeed.
         self._announced: set[WorkerProcess] = set()  # those whose agents this node knows
         self._replacing = asyncio.Lock()  # held by a restart, or by the replacement of an unfit worker
         self._condemned: WeakSet[WorkerProcess] = WeakSet()  # those that were reported as unfit
@@ -138,6 +140,7 @@ class Supervisor:
                 if self._settings.reload:
                     self._group.create_task(self._watch_source())
                     await asyncio.sleep(0)  # the watch must begin before the first import
+                self._group.create_task(self._provide_stand_ins())
                 for number in range(1, self._count + 1):
                     self._keep(self._spawn(number))
                 node_of(self._network).control.expect_joins([worker.name for worker in self._processes])
@@ -182,7 +185,8 @@ class Supervisor:
         return worker
 
     async def _watch(self, worker: WorkerProcess) -> None:
-        monitoring = asyncio.ensure_future(HangMonitor(self._network, worker).run(self._report_unfit))
+        monitor = HangMonitor(self._network, worker, self._blocked.set)
+        monitoring = asyncio.ensure_future(monitor.run(self._report_unfit))
         try:
             await worker.watch(self._fork_server)
         finally:
@@ -290,9 +294,7 @@ class Supervisor:
             self._early_replacements = self._early_replacements + 1 if time.monotonic() - began < STABLE_S else 0
             await asyncio.sleep(backoff_s(self._early_replacements))
         async with self._replacing:
-            loaded = await worker.wait_until_loaded()
-            needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
-            if worker.is_serving and not (needs_name or self._settings.reload):
+            if await self._can_overlap(worker):
                 successor = self._spawn(self._free_number())
                 with contextlib.suppress(WorkerFailed):
                     await unless(self._stop.restart, self._start(successor, is_replacement=True))
@@ -303,6 +305,31 @@ class Supervisor:
                     await self._stop_workers([successor])
         await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
         await self._stop_workers([worker])
+
+    async def _can_overlap(self, worker: WorkerProcess) -> bool:
+        """Whether a worker with another name can take over while this one runs."""
+        loaded = await worker.wait_until_loaded()
+        needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
+        return worker.is_serving and not (needs_name or self._settings.reload)
+
+    async def _provide_stand_ins(self) -> None:
+        """Run one extra worker while slow code blocks all others. Replacing those would restart their slow jobs."""
+        while await self._blocked.wait():
+            workers = self.serving
+            if workers and not any(each.is_answering for each in workers) and await self._can_overlap(workers[0]):
+                stand_in = self._spawn(self._free_number())
+                with contextlib.suppress(WorkerFailed):
+                    await unless(self._stop.restart, self._run_stand_in(stand_in))
+                self._print_traceback(stand_in)
+                await self._stop_worker(stand_in, skips_grace_period=False)
+            self._blocked.clear()
+
+    async def _run_stand_in(self, stand_in: WorkerProcess) -> None:
+        await self._start(stand_in)
+        while stand_in.is_serving and stand_in.unfit is None:
+            if stand_in.is_answering and any(each.is_answering for each in self.serving if each is not stand_in):
+                stand_in.send(Stop(skips_grace_period=False, only_if_idle=True))
+            await asyncio.sleep(STAND_IN_POLL_S)
 
     def _free_number(self) -> int:
         used = {*self._workers, *(worker.number for worker in self._processes)}

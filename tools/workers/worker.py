@@ -23,7 +23,9 @@ from zmesh.base.model import NodeStatus, clean
 from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, NetworkError, check
+from zmesh.node.network import node_of
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
+from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.framework.terminal import StopRequest, cancelled
 from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
@@ -97,7 +99,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load, pulse_file: int) -> N
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
         config = settings.network_config()
-        worker = WorkerNode(AgentNetwork(config), application, log, stop, pulse_file, settings.worker_memory_limit)
+        worker = WorkerNode(AgentNetwork(config), application, log, stop, pulse_file, settings)
         with limiting_shutdown(stop, config.grace_period_s, load.label):
             zmesh.run(worker.run(supervisor.dup()))
 
@@ -112,10 +114,10 @@ class WorkerNode:
         log: NodeLog,
         stop: StopRequest,
         pulse_file: int,
-        memory_limit: int | None,
+        settings: NodeSettings,
     ) -> None:
         self._pulse_file = pulse_file
-        self._memory_limit = memory_limit
+        self._settings = settings
         self._network = network
         self._application = application
         self._log = log
@@ -149,9 +151,12 @@ class WorkerNode:
                     self._drains.put_nowait(message)
                 case Stop(skips_grace_period=True):
                     self._stop.hurry()
-                case Stop():
+                case Stop() if not (self._stop.is_set or (message.only_if_idle and self._has_work())):
                     self._stop.set()
         self._stop.hurry()
+
+    def _has_work(self) -> bool:
+        return bool(node_of(self._network).drainer.unfinished())
 
     async def _join_and_serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
         network = self._network
@@ -164,7 +169,7 @@ class WorkerNode:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
-        pulse = Pulse(network, self._pulse_file, self._memory_limit, writer.write)
+        pulse = Pulse(network, self._pulse_file, self._settings, writer.write)
         serving = running(network, self._application, self._stop, pulse)
         async with _logging_incidents(network, self._log), serving as agents:
             if self._stop.is_set:

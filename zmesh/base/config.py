@@ -136,7 +136,7 @@ class NetworkConfig:
     relay: bool = _unless_set(True)  # relay encrypted traffic for nodes that are not directly reachable (NAT)
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
     grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
-    # For how long the event loop may be blocked, before ``zmesh-node`` treats its code as hung. 0 means no limit.
+    # For how long the event loop may be blocked, before ``zmesh-node`` may treat its code as hung. 0 means no limit.
     hang_timeout_s: float = _unless_set(25.0)
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
@@ -1077,7 +1077,7 @@ _NODE_ONLY = (
     ),
     Setting(
         "hang_timeout_s",
-        "interrupt code that blocks the event loop for this long, and replace its worker; 0 means never (default: 25)",
+        "interrupt code that blocks the event loop for this long, or never if 0 (default: 25, if its work has failed)",
         ValueKind.LIMIT_SECONDS,
         metavar="SECONDS",
     ),

@@ -61,6 +61,7 @@ class NodeContext:
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
         self.least_wait_s = least_wait_s
+        self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
         self.ended_jobs = {"done": 0, "failed": 0}  # by the workers of this node
         self.history = HistoryRecorder(self.clock, self.wall_ms)

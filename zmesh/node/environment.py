@@ -191,6 +191,9 @@ class ControlPlaneApi(Protocol):
     def may_be_busy(self, node_id: str) -> bool:
         """Whether a member has a busy limit, and nothing but its silence suggests that it has failed."""
 
+    def longest_stall_s(self) -> float:
+        """An upper bound of the longest time for which this node could send no heartbeats."""
+
     def awaited(self) -> set[str]:
         """The nodes that have answered, or are members, and that no notice has reported yet: names or addresses.
 

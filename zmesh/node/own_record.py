@@ -107,11 +107,12 @@ class OwnRecord:
         self._registry.table.update_self(self.current)
 
     def _extend_busy_limit(self, _now: float, late_s: float) -> None:
-        """Raise the busy limit after the event loop has exceeded it, which means that no supervisor has intervened.
+        """Raise the busy limit after the whole process has exceeded it. A blocked loop alone stops no heartbeats.
 
         Otherwise a job that always blocks for so long would run to its end again and again, and never have a result.
         """
-        if late_s <= self.current.busy_limit_s:
+        limit_s = self.current.busy_limit_s
+        if late_s <= limit_s or self._environment.control.longest_stall_s() <= limit_s:
             return
         self.change(busy_limit_s=_busy_limit_s(2 * late_s))
         reason = (

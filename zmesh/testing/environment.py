@@ -655,6 +655,9 @@ class SimulatedControl:
         """The loads in that node's last heartbeat."""
         return self._process.loads.get(node_id, ())
 
+    def longest_stall_s(self) -> float:
+        return float("inf")
+
     def may_be_busy(self, node_id: str) -> bool:
         return self._process.machine.may_be_busy(node_id)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,40 @@ leaked = []
 @zmesh.function
 def leak(mib: int) -> None:
     leaked.append(b"x" * mib * 2**20)
+"""
+
+# No setting shortens the times of the default mode, so the application does that.
+DEFAULT_MODE = """
+import pdb, sys
+from zmesh.tools import hang_watchdog
+hang_watchdog.HangWatchdog._is_strict = property(lambda self: False, lambda self, value: None)
+
+@zmesh.function(durable=True)
+async def slow(name: str) -> int:
+    while not os.path.exists(name):
+        time.sleep(0.05)
+    return os.getpid()
+
+@zmesh.function(durable=True, time_limit_s=1)
+async def limited() -> None:
+    hang("sleep")
+
+@zmesh.function
+async def busy_limit_after_late_timer(context: zmesh.Context) -> int:
+    node = hang_watchdog.node_of(context.network)
+    for callback in node.plane.runtime.timers.on_fire:
+        callback(time.monotonic(), 1000.0)
+    return context.network.registry.table.own.record.busy_limit_s
+
+@zmesh.function
+async def debugged() -> None:
+    pdb.Pdb(stdin=os.popen("sleep 7; echo continue"), stdout=sys.stderr, nosigint=True).set_trace()
+    note("continued")
+
+@zmesh.function(durable=True)
+async def execute() -> None:
+    code = "import signal; print(signal.getitimer(signal.ITIMER_VIRTUAL), file=open('notes.txt', 'a'), flush=True)"
+    os.execl(sys.executable, sys.executable, "-c", code)
 """
 
 
@@ -178,6 +213,65 @@ def test_a_node_without_workers_interrupts_its_own_loop(tmp_path: Path) -> None:
         node.expect(lambda event: event.get("kind") == "blocked" and event["source"].endswith("(on_loop)"))
         assert_hung(mesh.remote("on_loop").spawn("regex"), "re.match")
         assert finish(tmp_path, innocent) == ["done"]
+
+
+@pytest.mark.slow
+def test_by_default_a_slow_job_keeps_its_worker_while_an_extra_one_serves(tmp_path: Path) -> None:
+    with serving(tmp_path, "--workers", "1", "--grace-period-s", "0.5", more_code=DEFAULT_MODE) as (node, mesh):
+        job = mesh.remote("slow").spawn("done")
+        old, extra = events(node, "worker_started", 2)
+        node.error("in slow")
+        innocent = start_innocent(tmp_path, mesh)
+        (tmp_path / "done").touch()
+        assert job.result(timeout_s=PATIENCE_S) == old["pid"]
+        mesh.remote("whoami", timeout_s=PATIENCE_S)(3.0)
+        assert finish(tmp_path, innocent) == ["done"]
+        node.event("worker_stopped", pid=extra["pid"])
+        assert not events(node, "worker_unfit")
+        assert_hung(mesh.remote("limited").spawn(), "time.sleep(1000)")
+
+
+@pytest.mark.slow
+def test_by_default_a_call_is_interrupted_only_past_its_deadline_and_outside_a_debugger(tmp_path: Path) -> None:
+    with serving(tmp_path, more_code=DEFAULT_MODE) as (node, mesh), ThreadPoolExecutor() as threads:
+        call = threads.submit(mesh.remote("slow", timeout_s=PATIENCE_S), "done")
+        node.error("in slow")
+        (tmp_path / "done").touch()
+        assert call.result()
+        with pytest.raises(zmesh.RequestTimeout):
+            mesh.remote("debugged", timeout_s=3)()
+        soon(lambda: "continued" in notes(tmp_path), "the debugger was interrupted")
+        with pytest.raises(zmesh.NetworkError):
+            mesh.remote("slow", timeout_s=3)("never")
+        node.error("WorkerHung")
+
+
+@pytest.mark.slow
+def test_by_default_a_job_without_a_time_limit_is_interrupted_only_if_it_would_move(tmp_path: Path) -> None:
+    with serving(tmp_path, more_code=f"{DEFAULT_MODE}\nhang_watchdog.MAX_BLOCK_S = 1") as (node, mesh):
+        job = mesh.remote("slow").spawn("done")
+        node.error("in slow")
+        (tmp_path / "done").touch()
+        assert job.result(timeout_s=PATIENCE_S)
+        with start_node(tmp_path, "--name", "other", "--agent", "app", "--hang-timeout-s", "3") as other:
+            other.event("banner")
+            soon(lambda: mesh.remote("whoami")()[0].endswith("other"), "the other node gets no calls")
+            assert_hung(mesh.remote("on_loop").spawn("sleep"), "time.sleep(1000)")
+
+
+@pytest.mark.slow
+def test_a_blocked_loop_alone_does_not_exceed_the_busy_limit(tmp_path: Path) -> None:
+    with serving(tmp_path, "--hang-timeout-s", "100", more_code=DEFAULT_MODE) as (_, mesh):
+        assert mesh.remote("busy_limit_after_late_timer")() == 110
+
+
+@pytest.mark.slow
+def test_a_program_that_the_node_executes_inherits_no_timer(tmp_path: Path) -> None:
+    with serving(tmp_path, more_code=DEFAULT_MODE) as (_, mesh):
+        with pytest.raises(zmesh.NetworkError):
+            mesh.remote("execute")()
+        soon(lambda: notes(tmp_path), "the program does not run")
+        assert notes(tmp_path) == ["(0.0, 0.0)"]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -201,7 +202,7 @@ class Execution(JobInvocation):
         try:
             self._lifecycle.start()
             try:
-                outcome = await self._call_function(data)
+                outcome = await self._call_function(data, began + (limit_s or inf))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # it becomes the job's error
                 if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
                     self._lifecycle.stop()  # unless the cancellation comes from there, the worker is being closed
@@ -227,7 +228,7 @@ class Execution(JobInvocation):
         elif not isinstance(outcome, BaseException):
             history.record(began)
 
-    async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
+    async def _call_function(self, data: Sequence[KeyValue], deadline: float) -> StoredResult:
         server = self._context.server
         tracing = self._runtime.tracing
         with tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
@@ -240,7 +241,7 @@ class Execution(JobInvocation):
             if self._claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)
-            set_label(self.record.uid, server.retry_policy)
+            set_label(self.record.uid, server.retry_policy, deadline, self.function)
             self._log.capture()
             try:
                 with root.entered(), LoopHooks.of(self._lifecycle.loop):

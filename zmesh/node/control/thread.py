@@ -256,6 +256,10 @@ class ControlPlane:
         """The time of a node's last sign of life (see ``NodeInfo``), in ms since the epoch."""
         return self.loop.membership.last_heard_ms(node_id) if self.loop is not None else None
 
+    def longest_stall_s(self) -> float:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        return 0.0 if self.loop is None else self.loop.stall_detector.longest_s()
+
     def may_be_busy(self, node_id: str) -> bool:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         return self.loop is not None and self.loop.membership.machine.may_be_busy(node_id)
@@ -327,10 +331,15 @@ class ControlStallDetector:
         self._incidents = incidents
         self._node_id = node_id
         self._loop_thread = loop_thread
-        self._began = self._measured_at = self._used_s = 0.0
+        self._began = self._measured_at = self._used_s = self._longest_s = 0.0
+
+    def longest_s(self) -> float:
+        """The duration of the longest iteration, including the present one. Any thread may ask."""
+        return max(time.monotonic() - self._began, self._longest_s) if self._began else 0.0
 
     def begin(self) -> None:
         """Mark the start of one iteration of the thread's loop."""
+        self._longest_s = self.longest_s()
         self._began = time.monotonic()
         if self._began - self._measured_at > MEASURE_S:
             self._measured_at = self._began
@@ -578,7 +587,7 @@ class ControlLoop:
             for number, monitor in enumerate(bound.monitors)
         ]
         allowed.when_expelled(self._cut)
-        self._stall_detector = ControlStallDetector(
+        self.stall_detector = ControlStallDetector(
             incidents, identity.node_id, threading.get_ident(), self._replica_warning
         )
         self._idle_interval_s = idle_interval_s(timings.heartbeat_interval_s)
@@ -669,11 +678,11 @@ class ControlLoop:
         """Run the control thread until ``stop``, or until ZeroMQ's context is terminated."""
         try:
             while not self._has_ended():
-                self._stall_detector.begin()
+                self.stall_detector.begin()
                 if not self._guarded(self._handle_timeouts):
                     time.sleep(AFTER_ERROR_S)
                 try:
-                    self._stall_detector.end(self._wait())
+                    self.stall_detector.end(self._wait())
                 except zmq.ContextTerminated:  # which waits until the sockets are closed
                     return
                 except Exception as error:  # noqa: BLE001 - without this thread the node would be dead to all others

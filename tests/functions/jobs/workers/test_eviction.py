@@ -9,10 +9,12 @@ import zmesh
 from tests.functions.jobs.test_jobs import serving
 from tests.support.meshes import simulated
 from zmesh.functions.jobs.diagnostics.labels import read_label
+from zmesh.functions.jobs.diagnostics.visibility import OMISSION, WITHHELD, without_hidden
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.network import node_of
 
 pytestmark = pytest.mark.computes
+STACK = 'Traceback (most recent call last):\n  File "app.py", line 1, in hidden_step'
 
 
 async def two_jobs(mesh):
@@ -21,7 +23,8 @@ async def two_jobs(mesh):
 
     @zmesh.function(durable=True, retries=1, backoff_s=100)
     async def work(context: zmesh.Context, number: int) -> None:
-        labels[number] = dict(filter(None, (read_label(frame.name) for frame in traceback.extract_stack())))
+        found = (read_label(frame.name) for frame in traceback.extract_stack())
+        labels[number] = {label.uid: label.policy for label in found if label}
         try:
             await asyncio.Event().wait()
         finally:
@@ -30,7 +33,7 @@ async def two_jobs(mesh):
 
     async def evict(*, name="worker", is_certain=True, has_suspect=True):
         suspects = labels[0] if has_suspect else {}
-        hang = Hang(name, node_of(node).plane.runtime.wall_ms(), "hung", "the stack", suspects, is_certain)
+        hang = Hang(name, node_of(node).plane.runtime.wall_ms(), "hung", STACK, suspects, is_certain)
         await evict_jobs(node_of(node).state_host.strong.client, hang)
         await asyncio.sleep(5)
 
@@ -53,7 +56,8 @@ async def test_the_culprit_is_retried_after_its_backoff_and_then_fails(mesh):
     await asyncio.sleep(40)
     await evict()
     assert (await culprit.status()).state == "failed"
-    assert [attempt.traceback for attempt in await culprit.attempts()] == ["the stack"] * 2
+    assert [attempt.traceback for attempt in await culprit.attempts()] == [STACK + OMISSION] * 2
+    assert without_hidden((await culprit.attempts())[0].traceback, lambda name: name == "work", ()) == WITHHELD
     assert await outcomes(innocent) == ["moved", "moved", "running"]
 
 

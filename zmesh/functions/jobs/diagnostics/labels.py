@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.functions.jobs.options import RetryPolicy
@@ -18,16 +18,24 @@ LABEL_PREFIX: Final = "job "
 _label: Final = ContextVar("zmesh_job_label", default=LABEL_PREFIX)
 
 
-def set_label(uid: str, policy: RetryPolicy) -> None:
-    """The label includes the retry policy, because a supervisor imports no user code."""
-    _label.set(f"{LABEL_PREFIX}{uid} {policy.retries} {policy.backoff.first_s} {policy.backoff.longest_s}")
+class Label(NamedTuple):
+    uid: str
+    policy: RetryPolicy  # A supervisor imports no user code, so it cannot look this up.
+    deadline: float  # The attempt reaches its time limit at this time of the node's clock.
+    function: str
 
 
-def read_label(name: str) -> tuple[str, RetryPolicy] | None:
-    """The job's uid and retry policy, if a frame with this name is a label."""
-    match name.split():
-        case ["job", uid, retries, first_s, longest_s]:
-            return uid, RetryPolicy(int(retries), Backoff(float(first_s), float(longest_s)))
+def set_label(uid: str, policy: RetryPolicy, deadline: float, function: str) -> None:
+    backoff = policy.backoff
+    _label.set(f"{LABEL_PREFIX}{uid} {policy.retries} {backoff.first_s} {backoff.longest_s} {deadline} {function}")
+
+
+def read_label(name: str) -> Label | None:
+    """Returns None unless a frame with this name is a label."""
+    match name.split(maxsplit=6):
+        case ["job", uid, retries, first_s, longest_s, deadline, function]:
+            policy = RetryPolicy(int(retries), Backoff(float(first_s), float(longest_s)))
+            return Label(uid, policy, float(deadline), function)
     return None
 
 

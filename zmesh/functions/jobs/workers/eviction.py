@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from zmesh.functions.jobs.diagnostics.attempts import latest_attempt, put_attempt
+from zmesh.functions.jobs.diagnostics.visibility import OMISSION
 from zmesh.functions.jobs.options import RetryPolicy
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, JobRecord, read_record, unchanged, without_worker_fields
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
@@ -30,15 +31,15 @@ class Hang(NamedTuple):
     at_ms: int
     reason: str
     stack: str
-    suspects: dict[str, RetryPolicy]  # the jobs that may have caused it, by uid
-    is_certain: bool  # only one thread can have caused it
+    suspects: dict[str, RetryPolicy]  # The keys are the uids of the jobs that may have caused the hang.
+    is_certain: bool  # Only one thread can have caused the hang.
 
 
 async def evict_jobs(strong: StrongStore, hang: Hang) -> None:
     """Fail the attempt of the job that has caused the hang, and requeue the innocent jobs."""
     functions, _ = await strong.items(DIRECTORY, STORE_TIMEOUT_S)
     evictions = (_evict_function(strong, JobKeys(each.key.removeprefix(DIRECTORY)), hang) for each in functions)
-    await asyncio.gather(*evictions, return_exceptions=True)  # the policy may hide other functions from this node
+    await asyncio.gather(*evictions, return_exceptions=True)  # The policy may hide other functions from this node.
 
 
 async def _evict_function(strong: StrongStore, keys: JobKeys, hang: Hang) -> None:
@@ -60,7 +61,7 @@ async def _evict_job(strong: StrongStore, keys: JobKeys, entry: KeyValue, hang: 
 
 
 def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) -> tuple[Operation, ...]:
-    """There are none for a job that may or may not be at fault, so it counts a crash."""
+    """The writes that end a claim. There are none for a job whose fault is uncertain, so that job counts a crash."""
     attempt = replace(latest_attempt(record), outcome="moved", ended_ms=hang.at_ms)
     record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
     policy = hang.suspects.get(record.uid)
@@ -70,7 +71,8 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     if policy is None or not hang.is_certain:
         return ()
     error = {"error_type": "WorkerHung", "error_text": f"the job's worker {hang.reason}, and was killed"}
-    write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack, **error))
+    # A supervisor cannot tell which functions the frames belong to. The mark hides them all from restricted tokens.
+    write = put_attempt(keys.data(record), replace(attempt, outcome="failed", traceback=hang.stack + OMISSION, **error))
     record = replace(without_worker_fields(record), failures=record.failures + 1, crashes=0, details=None, **error)
     if record.failures > policy.retries:
         size = record.data_bytes + len(write.value)

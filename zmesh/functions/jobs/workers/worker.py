@@ -216,7 +216,8 @@ class Worker:
             lease_lost = asyncio.Event()
             self._lease_lost = lease_lost
             # The lease must outlast the busy limit even if the process becomes busy just before a renewal.
-            lease_s = max(LEASE_S, self._processes.own_busy_limit_s() * RENEWALS / (RENEWALS - 1))
+            busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
+            lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
             grant = partial(strong.grant, lease_s, lost=lease_lost.set)
             self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
             if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
