@@ -96,7 +96,8 @@ class HangWatchdog:
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
         """Runs on the control thread. It logs the stack itself, because incidents are logged by the blocked loop."""
-        if time.monotonic() - self._ticked_at >= self._limit_s / 2 and not self._is_strict and self._spared_until != inf:
+        is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
+        if is_near_limit and not self._is_strict and self._spared_until != inf:
             self._spared_until = self._spare(frame)
         if blocked_s >= self._limit_s and self._spared_until != inf and not self._has_logged:
             self._has_logged = True
