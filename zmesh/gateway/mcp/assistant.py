@@ -52,7 +52,6 @@ from zmesh.gateway.services.functions import (
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
 from zmesh.gateway.services.values import encoding_of, value_fields
-from zmesh.node.network import node_of
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
     from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
@@ -354,6 +353,8 @@ class Assistant:
 
     async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
         """The tool that a call names. Only if that is not found, all tools."""
+        from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
+
         name = self._renamed.get(call.name, call.name)
         await node_of(self._rights.network).initial_sync.wait_for_reload(Capability(name))
         if name and self._rights.may("ask", name) and function_at(self._rights.network, Capability(name)):
