@@ -370,7 +370,8 @@ def members(network: AgentNetwork) -> list[Finding]:
     for node in others:
         if node.status not in UP and not node.is_ephemeral:
             missing.setdefault(_machine_of(node.node_id), []).append(node)
-    findings = [_missing_finding(nodes, reasons) for nodes in missing.values()]
+    running = {_machine_of(node.node_id) for node in network.registry.nodes() if node.status in UP}
+    findings = [_missing_finding(nodes, reasons, is_machine_up=name in running) for name, nodes in missing.items()]
     up = [node.node_id for node in others if node.status in UP]
     local = _local_nodes(network).intersection(up)
     present = len(up)
@@ -397,7 +398,7 @@ def members(network: AgentNetwork) -> list[Finding]:
     return findings
 
 
-def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str]) -> Finding:
+def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str], *, is_machine_up: bool) -> Finding:
     """One finding for all missing nodes of a machine. ``reasons`` has the known causes, by node."""
     first, *more = sorted(nodes, key=lambda node: node.node_id)
     text = f"{first.node_id} is {first.status.value}, last seen {node_route(first)}"
@@ -407,6 +408,8 @@ def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str]) -> F
         "check that its machine is on and its node is running; if so, run 'zmesh doctor' there too, and check for a "
         f"firewall. If the machine is gone for good, run 'zmesh forget {_machine_of(first.node_id)}'"
     )
+    if is_machine_up and "/" in first.node_id:
+        advice = "its machine is up, so the process may be blocked or have crashed: see its log, or its supervisor's"
     names = tuple(node.node_id for node in (first, *more))
     return Finding(False, text, next((reasons[name] for name in names if name in reasons), advice), missing=names)
 

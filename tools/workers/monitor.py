@@ -9,13 +9,13 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from math import inf
 from typing import Final
 
 from zmesh import AgentNetwork
 from zmesh.base.model import now_ms
-from zmesh.base.process.portability import thread_cpu_ticks
+from zmesh.base.process.portability import PROC, thread_cpu_ticks
 from zmesh.base.process.tracebacks import is_user_file
 from zmesh.errors import NetworkError
 from zmesh.functions.jobs.diagnostics.labels import read_label
@@ -32,6 +32,7 @@ INTERRUPT_TIMEOUT_S: Final = 2.0  # The loop must run again this soon after the 
 EVICTION_TIMEOUT_S: Final = 5.0  # An unavailable store may delay the kill by this much.
 LATE_STOP_S: Final = 10.0  # Jobs are evicted this long after the grace period, before the shutdown watchdog exits.
 CPU_SAMPLE_S: Final = 2.0
+GIL_WAKEUPS: Final = 10  # A thread that waits for the GIL wakes up every 5 ms, so it reaches this even under load.
 COMPUTING_TICKS: Final = 4  # A thread that only waits for the GIL uses about one tick of CPU time per sample.
 # A thread whose innermost frame is in one of these files has released the GIL.
 WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")
@@ -95,15 +96,26 @@ class HangMonitor:
         reason = f"did not answer for {self._silent_s:.0f} s (see --hang-timeout-s)"
         is_gil_free = time.monotonic() - self._worker.timestamp(CONTROL_OFFSET) < 2 * self._timers.idle_interval_s
         thread = worker.pid if is_gil_free else await _computing_thread(worker.pid)
-        file = worker.pulse_file or -1
-        start = os.lseek(file, 0, os.SEEK_END)
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(thread or worker.pid, HANG_SIGNAL)  # Given the id of a thread, Linux prefers that thread.
-        await asyncio.sleep(INTERRUPT_TIMEOUT_S)
-        stacks = suspect_stacks(os.pread(file, MAX_LINE_BYTES, start), is_thread_known=thread is not None)
+        before = _lock_waits(worker.pid)
+        dump = await self._signal([thread or worker.pid], INTERRUPT_TIMEOUT_S)
+        stacks = suspect_stacks(dump, is_thread_known=thread is not None)
+        if len(stacks) > 1 and not worker.is_answering:  # Threads that wait for the GIL cannot be its holder.
+            waiters = [each for each, n in _lock_waits(worker.pid).items() if n - before.get(each, n) >= GIL_WAKEUPS]
+            names = re.findall(rb"Current thread( 0x\w+ )", await self._signal(waiters, INTERRUPT_TIMEOUT_S / 2))
+            stacks = suspect_stacks(dump, names, is_thread_known=False) or stacks
         labels = (read_label(name) for stack in stacks for _, _, name, _ in stack)
         suspects = {label.uid: label.policy for label in labels if label}
         return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
+
+    async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
+        """Signal these threads in turn. Returns their dumps, in which each of them is the "Current thread"."""
+        file = self._worker.pulse_file or -1
+        start = os.lseek(file, 0, os.SEEK_END)
+        for thread in threads:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(thread, HANG_SIGNAL)  # Given the id of a thread, Linux prefers that thread.
+            await asyncio.sleep(duration_s / len(threads))
+        return os.pread(file, MAX_LINE_BYTES, start)
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client
@@ -122,13 +134,24 @@ async def _computing_thread(pid: int) -> int | None:
     return busy[0] if len(busy) == 1 else None
 
 
-def suspect_stacks(dump: bytes, *, is_thread_known: bool) -> list[list[SourceLine]]:
+def _lock_waits(pid: int) -> dict[int, int]:
+    """How often each thread of a process has slept, by its id. Omits those that now wait for anything but a lock."""
+    waits = {}
+    with contextlib.suppress(OSError, IndexError):
+        for thread in (PROC / f"{pid}/task").iterdir():
+            if (reason := (thread / "wchan").read_text()) == "0" or "futex" in reason:  # A running thread has "0".
+                waits[int(thread.name)] = int((thread / "status").read_bytes().split(b"\nvoluntary")[1].split()[1])
+    return waits
+
+
+def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_known: bool) -> list[list[SourceLine]]:
     """From the output of ``faulthandler``: the stack of the signalled thread, or else all that may hold the GIL."""
     stacks = []
     for thread in dump.decode("unicode_escape", errors="replace").split("\n\n"):
         frames = re.findall(r'File "(.*)", line (\d+) in (.*)', thread)[::-1]
         is_active = any(is_user_file(file) for file, _, _ in frames) and not frames[-1][0].endswith(WAITING_FILES)
-        if thread.startswith("Current thread") if is_thread_known else is_active:
+        is_waiter = any(name.decode() in thread for name in waiters)
+        if thread.startswith("Current thread") if is_thread_known else is_active and not is_waiter:
             linecache.checkcache()
             stacks.append([(file, int(line), name, linecache.getline(file, int(line))) for file, line, name in frames])
     return stacks

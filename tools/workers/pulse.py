@@ -14,11 +14,14 @@ import struct
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from zmesh import AgentNetwork
 from zmesh.base.process.portability import open_memory_file, resident_bytes
+from zmesh.functions.jobs.diagnostics.labels import run_call
 from zmesh.functions.jobs.diagnostics.stacks import call_stack, format_stack
 from zmesh.functions.thread_pool import abandoned_calls
 from zmesh.tools.framework.options import NodeSettings
@@ -45,6 +48,22 @@ def open_pulse_file() -> int:
     return file
 
 
+def track_executor_calls(loop: Any) -> None:
+    """Add the calls of ``asyncio.to_thread`` and ``run_in_executor`` to ``abandoned_calls`` when they are cancelled."""
+    run_in_executor = loop.run_in_executor
+
+    def run_tracked(executor: object, func: Callable[..., object], *args: object) -> Any:
+        is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
+        if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
+            return run_in_executor(executor, func, *args)
+        call = partial(func, *args)
+        future = run_in_executor(executor, run_call, call)
+        future.add_done_callback(lambda _: abandoned_calls.setdefault(call, loop.time()))
+        return future
+
+    loop.run_in_executor = run_tracked
+
+
 class Pulse(HangWatchdog):
     """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
 
@@ -55,6 +74,7 @@ class Pulse(HangWatchdog):
         self._file = file
         self._memory_limit = settings.worker_memory_limit
         self._send = send
+        self._has_hung_threads = False
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -68,6 +88,8 @@ class Pulse(HangWatchdog):
                 yield
             finally:
                 os.pwrite(self._file, TIMESTAMP.pack(0.0), LOOP_OFFSET)
+                if self._has_hung_threads:  # The shutdown needs the default executor, and then waits for its threads.
+                    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
     def _tick(self, now: float) -> float:
         self._begin_interval()
@@ -86,6 +108,7 @@ class Pulse(HangWatchdog):
             if stack is not None and (self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack)):
                 reason = f"has a thread that still runs {limit_s:g} s after its call or job timed out or was cancelled"
                 self._send(encode(Unfit(reason, format_stack(stack))))
+                self._has_hung_threads = True
 
     def _enforce(self, blocked_s: float) -> None:
         os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)

@@ -149,8 +149,7 @@ class Supervisor:
                     self._stop.restart.clear()
                     async with self._replacing:
                         await self._restart()
-                    if not self._stop.restart.is_set():
-                        self._echo.metadata.pop(RELOADING_KEY, None)
+                    self._group.create_task(self._release_callers())
         except* ConfigurationError as failures:
             raise failures.exceptions[0] from None
 
@@ -341,6 +340,15 @@ class Supervisor:
             self._first_round.set()
         if len(self.serving) >= self._count:
             self._all_started.set()
+        if RELOADING_KEY in self._echo.metadata:
+            self._group.create_task(self._release_callers())
+
+    async def _release_callers(self) -> None:
+        """Callers stop waiting once they know the successors of all old or unfit workers, or those have failed."""
+        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
+        async with self._replacing:
+            if not self._stop.restart.is_set() and self._condemned.isdisjoint(self._workers.values()):
+                self._echo.metadata.pop(RELOADING_KEY, None)
 
     async def _retire(self, numbers: Iterable[int]) -> None:
         """Stop the workers with these numbers, and do not restart them."""
@@ -455,7 +463,6 @@ class Supervisor:
         for worker in workers:
             with contextlib.suppress(WorkerFailed):
                 await self._wait_until_announced(worker, must_be_healthy=False)
-        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
 
     # -- the log -------------------------------------------------------------------------------------------------------
 
@@ -465,6 +472,9 @@ class Supervisor:
 
     def _report_unfit(self, worker: WorkerProcess, unfit: Unfit) -> None:
         self._condemned.add(worker)
+        is_last = not any(each.is_answering and each not in self._condemned for each in self.serving)
+        if is_last and worker in self._workers.values() and not self._stop.is_set:
+            self._echo.metadata[RELOADING_KEY] = self._prefix  # Callers wait for the successor.
         text = f"{unfit.reason}; replacing it"
         self._report("worker_unfit", worker, text, logging.ERROR, reason=unfit.reason, stack=unfit.stack)
         if unfit.stack:

@@ -33,7 +33,7 @@ from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
-from zmesh.tools.workers.pulse import Pulse
+from zmesh.tools.workers.pulse import Pulse, track_executor_calls
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
@@ -94,7 +94,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load, pulse_file: int) -> N
                 f"--agent {fixed[0].name}: agent_id {fixed[0].agent_id} can exist only once in a mesh. Remove it, and "
                 "address the workers by capability, or use --workers 1"
             )
-        has_handlers = any(not each.is_function for each in application.definitions)
+        has_handlers = any(not (each.is_function or each.is_actor) for each in application.definitions)
         supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers)))
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
@@ -128,6 +128,7 @@ class WorkerNode:
     async def run(self, supervisor: socket.socket) -> None:
         """Serve until the supervisor says so, or is gone. Raises ``NetworkError``."""
         self._stop.attach()
+        track_executor_calls(asyncio.get_running_loop())
         descriptor = supervisor.fileno()
         direct_descriptors.add(descriptor)
         reader, writer = await asyncio.open_unix_connection(sock=supervisor, limit=channel.MAX_LINE_BYTES)

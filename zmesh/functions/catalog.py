@@ -185,6 +185,8 @@ class Catalog:
                 raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
             if not waiting_for and (not was_waiting or left_s <= 0):
                 return False
+            if not waiting_for:  # The silent worker is gone, but its supervisor may be replacing it.
+                await self._initial_sync.wait_for_reload(Capability(name), left_s)
             was_waiting = bool(waiting_for)  # one more interval, in which a node that has answered names the others
             with suppress(RequestTimeout):
                 await self._registry.table.wait(lambda: self._is_served(name), min(POLL_INTERVAL_S, left_s), "")

@@ -21,7 +21,7 @@ from zmesh.functions.jobs.diagnostics.labels import LABEL_PREFIX, labelled, run_
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
 from zmesh.functions.jobs.replay.timing.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
-from zmesh.functions.thread_pool import abandoned_calls, raise_as_failure
+from zmesh.functions.thread_pool import raise_as_failure
 
 HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
 # These modules call the event loop on behalf of their callers.
@@ -317,9 +317,7 @@ class LoopHooks:
         if frames is None or executor is not None:  # a process pool could not pickle a label
             inner = self._run_in_executor(executor, func, *args)
         else:
-            call = partial(func, *args)
-            inner = self._run_in_executor(None, labelled(run_call), call)
-            inner.add_done_callback(lambda _: abandoned_calls.setdefault(call, self._loop.time()))
+            inner = self._run_in_executor(None, labelled(run_call), func, *args)
         if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
             return inner
         clock = task.tree.clock
