@@ -24,25 +24,44 @@ KILL_S: Final = 5.0  # for killed processes to be gone; the kernel may hold one 
 POOL_EXIT_S: Final = 2.0  # for the processes of ``multiprocessing`` to finish, once Python is exiting
 POLL_INTERVAL_S: Final = 0.05
 # A waiting shell needs a fraction of the memory of Python, which starts only when the pipe has closed.
-GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _; exec "$@"', "zmesh-guard")
+GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _ || exec "$@"', "zmesh-guard")
+# Starts its arguments as an orphan with the same input, and prints that process's id.
+DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null & echo $!', "sh")
 GUARD_PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from zmesh.tools.subprocesses import end_marked; "
     "end_marked(int(sys.argv[1]), int(sys.argv[2]))"
 )
 
 
-def start_guard() -> None:
-    """Call this before the user's code is imported. It does nothing on a system that lacks the means."""
+def start_guard(*, detached: bool = False) -> None:
+    """Call this before the user's code is imported. It does nothing on a system that lacks the means.
+
+    A detached guard is not a child, so ``os.wait`` in the user's code does not wait for it. An ancestor must reap it.
+    """
     mark = mark_descendants()
     if mark is None:
         return
+    owner = os.getpid()
     reader, writer = os.pipe()
     direct_descriptors.add(writer)  # a fork that kept it open would hide the end of this process
-    command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(os.getpid()), *sys.path]
+    command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(owner), *sys.path]
     with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # an image may have no shell
         # In a session of its own, the guard survives a SIGKILL to the process group.
-        guard = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, start_new_session=True)
-        atexit.register(_dismiss_unless_needed, guard, mark, os.getpid())
+        if detached:
+            child = None
+            guard = int(subprocess.check_output([*DETACH_SHELL, *command], stdin=pipe, start_new_session=True))
+        else:
+            child = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, start_new_session=True)
+            guard = child.pid
+
+        @atexit.register
+        def dismiss_unless_needed() -> None:
+            if os.getpid() == owner and not signal_marked(mark, 0, spared=(owner, guard)):
+                with contextlib.suppress(OSError):  # somebody has killed the guard
+                    os.write(writer, b"exit\n")
+                if child is not None:
+                    child.kill()
+                    child.wait()
 
 
 def limit_wait_for_pools() -> None:
@@ -52,12 +71,6 @@ def limit_wait_for_pools() -> None:
         timer = threading.Timer(POOL_EXIT_S, child.kill)
         timer.daemon = True
         timer.start()
-
-
-def _dismiss_unless_needed(guard: subprocess.Popen[bytes], mark: int, owner: int) -> None:
-    if os.getpid() == owner and not signal_marked(mark, 0, spared=(owner, guard.pid)):
-        guard.kill()
-        guard.wait()
 
 
 def end_marked(mark: int, owner: int) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import Program, Terminal, slow, start_node
+from tests.tools.programs import Program, Terminal, slow, soon, start_node
 from tests.tools.workers.applications import (
     call,
     events,
@@ -165,3 +165,18 @@ def test_a_supervisor_takes_over_from_a_killed_one_without_dialling_its_workers(
             assert banner["discovery"]["bootstrap"] == "no addresses given"
             assert (len(banner["workers"]), events(node, "worker_exited")) == (2, [])
         assert "Traceback" not in killed.wait()[1]
+
+
+@pytest.mark.slow
+def test_a_worker_has_only_the_children_of_its_code_and_their_orphans_are_reaped(tmp_path: Path) -> None:
+    write_app(tmp_path, 'os.system("sleep 200 & echo $! >> notes.txt")')
+    with supervisor(tmp_path, 1) as node:
+        node.event("banner")
+        worker = node.event("worker_started")["pid"]
+        assert children_of(worker) == []  # or a loop over os.wait() would never end
+        orphan = int(notes(tmp_path)[0])
+        assert parent_of(orphan) == parent_of(worker)
+        os.kill(orphan, signal.SIGKILL)
+        soon(lambda: not Path(f"/proc/{orphan}").exists(), "the orphan stays a zombie")
+        node.signal(signal.SIGTERM)
+        assert node.wait() == (0, "")

@@ -16,7 +16,7 @@ import sys
 import time
 from typing import Final
 
-from zmesh.base.process.portability import wait_for_input
+from zmesh.base.process.portability import adopt_orphans, wait_for_input
 from zmesh.tools.hash_seed import HashSeed, stabilize_set_literals
 from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 
@@ -39,6 +39,7 @@ def main(descriptor: int) -> int:
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
         signal.signal(signum, _ignore)
     HashSeed()  # removes the seed from the environment
+    adopts_orphans = adopt_orphans()
     _preload()
     stabilize_set_literals()
     with socket.socket(fileno=descriptor) as supervisor:
@@ -50,7 +51,7 @@ def main(descriptor: int) -> int:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.argv[:] = ["zmesh-node"]
-    start_guard()
+    start_guard(detached=adopts_orphans)
     code = worker.main(channel)
     limit_wait_for_pools()
     return code
@@ -107,6 +108,8 @@ def _report_exits(channels: dict[int, socket.socket]) -> None:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
             return
+        if pid not in channels:  # a guard, or an orphan of the user's code
+            continue
         with channels.pop(pid) as channel, contextlib.suppress(OSError):
             channel.sendall(b"\n" + encode(Exited(os.waitstatus_to_exitcode(status))))
 

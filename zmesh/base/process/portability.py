@@ -440,6 +440,7 @@ _MACOS_STOPPED = 4  # SSTOP
 _MACOS_HAS_EXECUTED = 0x4000  # PROC_FLAG_EXEC
 MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
 _RLIMIT_LOCKS: Final = 10  # which Linux has not enforced since version 2.4.25
+_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class _ProcessState(NamedTuple):
@@ -484,6 +485,20 @@ def process_parents() -> dict[int, int]:
             states = {int(name): _state_of(int(name)) for name in os.listdir(PROC) if name.isdigit()}
             return {pid: state.parent for pid, state in states.items() if state and state.parent is not None}
     return {}
+
+
+def process_age_s(pid: int) -> float:
+    """For how long a process has run at least. Zero if the system does not tell."""
+    with suppress(OSError):
+        start_ticks = int((PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+        return clock_with_sleep()() - (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
+    return 0.0
+
+
+def adopt_orphans() -> bool:
+    """Become the parent of orphaned descendants, which the caller must then reap. Returns whether that is possible."""
+    prctl = c_function("prctl")
+    return prctl is not None and prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
 
 
 def mark_descendants() -> int | None:
