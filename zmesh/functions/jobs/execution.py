@@ -441,7 +441,8 @@ class Execution(JobInvocation):
 
     def _note_subprocesses(self) -> None:
         if self.needs_slot or self.has_threads:  # a worker may stop thousands of suspended jobs at once
-            self._awaited += awaited_subprocesses(self._stacks())
+            age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
+            self._awaited += awaited_subprocesses(self._stacks(), age_s)
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 

@@ -1,10 +1,14 @@
 """A job that is stopped takes the subprocess with it for which it was waiting."""
 
+import os
+import signal
+
 import pytest
 
 import zmesh
 from tests.tools.programs import config_of, soon, start_node
 from tests.tools.workers.applications import is_running, notes, wait_until_gone, write_app
+from zmesh.base.process.portability import process_age_s
 
 JOBS = """
 import subprocess
@@ -22,11 +26,28 @@ async def awaiting() -> None:
     note(subprocess.Popen(["sleep", "200"]).pid)
     process = await asyncio.create_subprocess_shell(PROGRAM, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     await asyncio.wait_for(process.communicate(b"x"), 200)
+
+@zmesh.function(durable=True)
+async def in_thread() -> None:
+    helper = subprocess.Popen(["sleep", "200"])
+    note(helper.pid)
+    asyncio.create_task(asyncio.to_thread(helper.wait))
+    await asyncio.to_thread(subprocess.run, PROGRAM, shell=True, input=b"x", stdout=subprocess.PIPE)
+"""
+SHARED = """
+import subprocess
+
+shared = subprocess.Popen(["sleep", "200"])
+note(shared.pid)
+
+@zmesh.function(durable=True)
+def waiting() -> None:
+    note(shared.wait())
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("function", ["blocking", "awaiting"])
+@pytest.mark.parametrize("function", ["blocking", "awaiting", "in_thread"])
 def test_a_cancelled_or_timed_out_job_kills_only_the_subprocess_that_it_waits_for(tmp_path, function):
     write_app(tmp_path, JOBS)
     with start_node(tmp_path, "--agent", "app") as node:
@@ -41,3 +62,19 @@ def test_a_cancelled_or_timed_out_job_kills_only_the_subprocess_that_it_waits_fo
         for awaited in pids[1::2]:
             wait_until_gone(awaited)
         assert all(map(is_running, pids[::2]))
+
+
+@pytest.mark.slow
+def test_a_timed_out_job_spares_a_subprocess_that_other_code_has_started(tmp_path):
+    write_app(tmp_path, SHARED)
+    with start_node(tmp_path, "--agent", "app") as node:
+        node.event("banner")
+        shared = int(notes(tmp_path)[-1])
+        soon(lambda: process_age_s(shared) > 0.5, "the process does not age")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+            with pytest.raises(zmesh.NetworkError, match="time limit"):
+                mesh.remote("waiting", time_limit_s=1.0).spawn().result()
+            mesh.remote("whoami")()
+        os.kill(shared, signal.SIGTERM)
+        soon(lambda: int(notes(tmp_path)[-1]) < 0, "the wait does not end")
+        assert int(notes(tmp_path)[-1]) == -signal.SIGTERM

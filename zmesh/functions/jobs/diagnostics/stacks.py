@@ -100,7 +100,20 @@ def task_stack(task: asyncio.Task[Any]) -> Frames:
         frames.append((frame, frame.f_lineno))
         inner = frame.f_locals.get("fut") if frame.f_code is asyncio.wait_for.__code__ else None
         awaited = inner.get_coro() if isinstance(inner, asyncio.Task) else awaited.cr_await
+        if frame.f_code is asyncio.to_thread.__code__ and "func_call" in frame.f_locals:
+            frames += _executor_stack(frame.f_locals["func_call"])
     return frames
+
+
+def _executor_stack(work: Any) -> Frames:
+    """The stack of the thread that runs this ``partial`` of a job's ``asyncio.to_thread``."""
+    for innermost in sys._current_frames().values():
+        frames = list(walk_stack(innermost))
+        calls = (frame.f_locals.get("call") for frame, _ in frames if frame.f_code.co_qualname in _CALL_RUNNERS)
+        # The thread runs a copy of the partial. Their function is the ``run`` method of a context of their own.
+        if any(getattr(call, "func", None) is work.func for call in calls):
+            return frames[::-1]
+    return []
 
 
 def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[Frames]:

@@ -14,15 +14,18 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, TypeAlias
 
-from zmesh.base.process.portability import process_parents
+from zmesh.base.process.portability import process_age_s, process_parents
 
 Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
 _WAITS: Final = ("wait", "communicate")
+_AGE_TOLERANCE_S: Final = 0.25  # the two ages come from different clocks, which are read one after the other
 
 
-def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]]) -> list[Subprocess]:
+def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_age_s: float) -> list[Subprocess]:
+    """Leaves out processes that are older than the attempt, because other code has started them."""
     objects = (frame.f_locals.get("self") for stack in stacks for frame, _ in stack if frame.f_code.co_name in _WAITS)
-    return [each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process)]
+    processes = (each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process))
+    return [process for process in processes if process_age_s(process.pid) < attempt_age_s + _AGE_TOLERANCE_S]
 
 
 def kill_with_descendants(process: Subprocess) -> None:
