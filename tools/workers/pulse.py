@@ -51,11 +51,12 @@ def open_pulse_file() -> int:
 def track_executor_calls(loop: Any) -> None:
     """Add the calls of ``asyncio.to_thread`` and ``run_in_executor`` to ``abandoned_calls`` when they are cancelled."""
     run_in_executor = loop.run_in_executor
+    internal = ThreadPoolExecutor()  # The node's own work must not queue behind hung calls.
 
     def run_tracked(executor: object, func: Callable[..., object], *args: object) -> Any:
         is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
         if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
-            return run_in_executor(executor, func, *args)
+            return run_in_executor(executor or internal, func, *args)
         call = partial(func, *args)
         future = run_in_executor(executor, run_call, call)
         future.add_done_callback(lambda _: abandoned_calls.setdefault(call, loop.time()))
@@ -88,7 +89,7 @@ class Pulse(HangWatchdog):
                 yield
             finally:
                 os.pwrite(self._file, TIMESTAMP.pack(0.0), LOOP_OFFSET)
-                if self._has_hung_threads:  # The shutdown needs the default executor, and then waits for its threads.
+                if self._has_hung_threads:  # Shutdown code may need the default executor, and asyncio waits for it.
                     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
     def _tick(self, now: float) -> float:

@@ -340,8 +340,7 @@ class Supervisor:
             self._first_round.set()
         if len(self.serving) >= self._count:
             self._all_started.set()
-        if RELOADING_KEY in self._echo.metadata:
-            self._group.create_task(self._release_callers())
+        self._group.create_task(self._release_callers())
 
     async def _release_callers(self) -> None:
         """Callers stop waiting once they know the successors of all old or unfit workers, or those have failed."""

@@ -25,6 +25,7 @@ def deadlock() -> None:
 
 FULL_EXECUTOR = """
 import concurrent.futures, dataclasses
+from zmesh.base.process import threads
 
 @zmesh.lifespan
 async def one_thread(network):
@@ -35,6 +36,7 @@ async def one_thread(network):
 async def abandon() -> None:
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(asyncio.to_thread(hang, "sleep"), 2)
+    await threads.in_thread(os.getpid)  # The node's own work still gets a thread.
 
 @zmesh.actor
 @dataclasses.dataclass
