@@ -16,8 +16,12 @@ pytestmark = pytest.mark.slow
 DEADLOCK = """
 import ctypes
 
+if os.path.exists("deadlocked"):
+    time.sleep(4)  # The successor is slow to import, so for a while there is no worker.
+
 @zmesh.function(durable=True)
 def deadlock() -> None:
+    open("deadlocked", "w").close()
     mutex = ctypes.create_string_buffer(64)
     for _ in range(2):
         ctypes.PyDLL(None).pthread_mutex_lock(mutex)  # PyDLL keeps the GIL.
