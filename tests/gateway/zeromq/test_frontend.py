@@ -187,6 +187,22 @@ async def test_a_burst_is_published_in_order_although_its_program_has_gone(front
 
 
 @with_frontend
+async def test_a_worker_is_told_of_its_error_although_its_connection_is_full(front, caplog):
+    program = front.program(front.keys() | {zmq.RCVHWM: 1})
+    await program.send(b"MDPC02", b"\x01", b"count", {"to": 3000, "padding": 30_000})
+    await program.part()
+    other = front.program()
+    await other.send(b"MDPC02", b"\x01", b"count", {"to": 1500, "padding": 30_000})
+    for _ in range(1500):  # Meanwhile, the first stream fills its connection.
+        await other.part()
+    await program.send(b"MDPW02", b"\x01", b"zmesh.get")
+    await until(lambda: "gets no calls" in caplog.text, "the worker is refused")
+    while (frames := await program.receive())[:2] == [b"MDPC02", b"\x02"]:
+        pass
+    assert frames[:4] == [b"MDPW02", b"\x06", ERROR, b"UsageError"]
+
+
+@with_frontend
 async def test_a_program_that_does_not_read_stalls_nobody_and_learns_what_it_missed(front):
     subscriber = await front.program(front.keys() | {zmq.RCVHWM: 1}).subscribe("frames")
     reader = front.program(front.keys() | {zmq.RCVHWM: 1})

@@ -82,6 +82,7 @@ class WorkerEndpoint:
         self._missed_heartbeats = 0
         self._calls: dict[bytes, _WorkerCall] = {}
         self._has_warned = False
+        self._disconnecting: asyncio.Task[None] | None = None
 
     def receive(self, head: tuple[bytes, ...], frames: list[bytes]) -> None:
         """Handle the frames after a worker's protocol header."""
@@ -99,13 +100,13 @@ class WorkerEndpoint:
             elif command in (None, "REQUEST"):
                 raise UsageError("this is not a command of a Majordomo worker: begin with READY, the byte 0x01")
             elif self._function is None:  # The node may have restarted. The worker responds with READY.
-                self._connection.try_send(self._message("DISCONNECT"))
+                self._disconnect()
             elif command != "HEARTBEAT":
                 self._receive_reply(frames[1:], is_final=command == "FINAL")
         except NetworkError as error:
             self._warn(str(error))
             self.close()
-            self._connection.try_send(self._message("DISCONNECT", *error_body(error)))
+            self._disconnect(*error_body(error))
 
     def close(self) -> None:
         """Stop serving the function, and fail its running calls."""
@@ -117,6 +118,12 @@ class WorkerEndpoint:
             self._heartbeats.cancel()
         while self._calls:
             self._calls.popitem()[1].end(ExternalWorkerLost())
+
+    def _disconnect(self, *error: bytes) -> None:
+        """Send DISCONNECT. If the connection's queue is full, one such message waits for room."""
+        message = self._message("DISCONNECT", *error)
+        if not self._connection.try_send(message) and (self._disconnecting is None or self._disconnecting.done()):
+            self._disconnecting = self._tasks.spawn(self._connection.send(message), "a ZeroMQ DISCONNECT")
 
     def _message(self, command: str, *frames: bytes) -> list[bytes]:
         return [*self._head, bytes([_COMMANDS[self._head[-1]].index(command) + 1]), *frames]
@@ -154,7 +161,7 @@ class WorkerEndpoint:
         elif self._missed_heartbeats > MAX_MISSED_HEARTBEATS:
             self._warn("it has stopped sending heartbeats")
             self.close()
-            self._connection.try_send(self._message("DISCONNECT"))
+            self._disconnect()
         else:
             self._connection.try_send(self._message("HEARTBEAT"))
             self._heartbeats = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
