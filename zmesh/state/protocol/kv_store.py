@@ -266,6 +266,11 @@ class KeyValueStore:
     def __len__(self) -> int:
         return len(self._items.now)
 
+    @property
+    def used_bytes(self) -> int:
+        """The total length of all keys and values, which counts toward the store's budget."""
+        return self._items.used_bytes
+
     def value_bytes(self) -> int:
         """The size of all values. This visits every key."""
         return sum([len(item.value) for item in self._items.now.values()])
@@ -409,11 +414,12 @@ class Lease:
 class Items:
     """The present state of each key. Entries are immutable, so a copy of ``now`` is a snapshot."""
 
-    __slots__ = ("_order", "attached", "history", "now", "revision")
+    __slots__ = ("_order", "attached", "history", "now", "revision", "used_bytes")
 
     def __init__(self, revision: int = 0) -> None:
         self.revision = revision  # of the last change
         self.now: dict[str, KeyValue] = {}
+        self.used_bytes = 0
         self.attached: dict[int, dict[str, None]] = {}  # by lease: its keys; leases without keys have no entry
         self.history = EventHistory(revision)
         self._order = OrderedKeys()
@@ -422,6 +428,7 @@ class Items:
         """Add a part of a snapshot."""
         for item in items:
             self.now[item.key] = item
+            self.used_bytes += len(item.key) + len(item.value)
             self._order.add(item.key)
             self._attach(item.key, 0, item.lease)
 
@@ -433,10 +440,12 @@ class Items:
         before = self.now.get(key)
         if before is None:
             self._order.add(key)
+            self.used_bytes += len(key) + len(value)
             created = revision
             version = 1
             held_by = 0
         else:
+            self.used_bytes += len(value) - len(before.value)
             created = before.create_revision
             version = before.version + 1
             held_by = before.lease
@@ -454,6 +463,7 @@ class Items:
         if before is None:
             return 0
         self._order.remove(key)
+        self.used_bytes -= len(key) + len(before.value)
         self.history.add(KeyValue(key, b"", 0, revision, 0, 0))
         self.revision = revision
         if before.lease:
