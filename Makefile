@@ -111,6 +111,20 @@ $(LOWEST)/.installed: pyproject.toml tests/project/test_lowest_versions.py $(VEN
 	  PIP_PYTHON=$(LOWEST) $(BIN)/python $(PIP) -r $(LOWEST)/requirements.txt
 	@touch $@
 
+# Agent frameworks bring pytest plugins and limit the versions of other packages, so they stay out of the environment.
+# Their tests put this folder on the path of the programs that they start: see tests/support/frameworks.py.
+FRAMEWORKS := build/frameworks
+FRAMEWORK_PACKAGES := --target $(FRAMEWORKS) -r examples/research_team/requirements.txt anthropic==2.25.0
+$(FRAMEWORKS)/.installed: examples/research_team/requirements.txt | $(BIN)/python
+	@echo '== installing pydantic-ai, LangGraph, the OpenAI Agents SDK and anthropic into $(FRAMEWORKS)'
+	@rm -rf $(FRAMEWORKS)
+	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python $(FRAMEWORK_PACKAGES) || \
+	  $(BIN)/python $(PIP) $(FRAMEWORK_PACKAGES)
+	@touch $@
+
+.PHONY: frameworks
+frameworks: $(FRAMEWORKS)/.installed
+
 # The programs of examples/zeromq. The test of one that cannot be built is skipped, which in CI is a failure.
 EXAMPLES := build/examples
 .PHONY: examples
@@ -174,7 +188,7 @@ test-rest: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants $(VENV)/.installed-model site
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
-	$(MAKE) --no-print-directory servers $(LOWEST)/.installed; wait $$packages; wait $$newer
+	$(MAKE) --no-print-directory servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer
 	@$(BIN)/python -m tests.run rest
 
 # The tests of examples/retrieval download its embedding model into build/models.

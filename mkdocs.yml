@@ -102,6 +102,7 @@ nav:
           - HTTP gateway: guides/http-gateway.md
           - Browsers and JavaScript: guides/javascript.md
           - Other languages: guides/other-languages.md
+          - Agent frameworks: guides/agent-frameworks.md
           - AI assistants (MCP): guides/mcp.md
           - A2A agents: guides/a2a.md
           - Using etcd: guides/etcd.md

@@ -17,6 +17,8 @@ def case(page: Path) -> Any:
     if "$ curl " in page.read_text(encoding="utf-8"):
         reason = "curl is missing (Debian: apt-get install curl)"
         marks += [pytest.mark.system, pytest.mark.skipif(shutil.which("curl") is None, reason=reason)]
+    if "<!-- test: frameworks -->" in page.read_text(encoding="utf-8"):
+        marks.append(pytest.mark.system)
     return pytest.param(page, id=page.relative_to(ROOT / "docs").as_posix(), marks=marks)
 
 

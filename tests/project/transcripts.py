@@ -21,6 +21,7 @@ Directives are HTML comments of the form ``<!-- test: DIRECTIVE -->``, on a line
 - ``skip``: ignore the next block.
 - ``retry``: repeat each command of the next block until it prints what is shown.
 - ``after PAGE``: follow that page first.
+- ``frameworks``: later commands can import the agent frameworks, and ``OPENAI_BASE_URL`` leads to a scripted model.
 - ``stop TEXT``, ``kill TEXT``: send Ctrl-C or SIGKILL to the latest server whose prompt and command contain the text.
 - ``await TEXT prints LINE``: wait until that server has printed the line.
 - ``$ COMMAND``: run a command that the page does not show.
@@ -40,6 +41,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from perf.harness.servers import free_port, node_port
+from tests.support.frameworks import scripted_model
 from tests.tools.programs import PATIENCE_S, ROOT, UNBUFFERED, environment, soon
 
 RUN_MARKER = "<!-- test: run -->"
@@ -146,6 +148,7 @@ class Reader:
         self._node_ports: dict[str, int] = {}
         self._actual_values: dict[str, str] = {}
         self._assigned: dict[str, str] = {}
+        self._servers = contextlib.ExitStack()
         self._project.mkdir()
         self._bin.mkdir()
         (self._bin / "sitecustomize.py").write_text(SITE_CUSTOMIZE, encoding="utf-8")
@@ -159,6 +162,7 @@ class Reader:
             if process.popen.returncode is None:
                 process.end(signal.SIGKILL)
             print(f"{process.command.machine}$ {process.command.text}\n{process.output()}")  # shown after a failure
+        self._servers.close()
 
     def follow(self, page: Path) -> None:
         mode = ""
@@ -188,6 +192,9 @@ class Reader:
         verb, _, argument = directive.partition(" ")
         if verb == "after":
             self.follow(page.parent / argument)
+        elif verb == "frameworks":
+            self._assigned |= self._servers.enter_context(scripted_model()).variables
+            self._assigned["PYTHONPATH"] += f"{os.pathsep}{self._bin}"
         elif verb in ("stop", "kill"):
             self._running(argument).end(signal.SIGINT if verb == "stop" else signal.SIGKILL)
         elif verb == "await":

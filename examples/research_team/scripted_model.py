@@ -1,0 +1,51 @@
+"""An OpenAI-compatible server that follows a script. Run it alone with ``python scripted_model.py PORT``."""
+
+import json
+import re
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+
+class ScriptedModel(BaseHTTPRequestHandler):
+    token_interval_s = 0.05
+
+    def reply(self, request: dict) -> str | tuple[str, dict]:
+        """Call the first tool with the last word of the prompt, and then repeat what it has returned."""
+        last = request["messages"][-1]
+        if request.get("tools") and last["role"] == "user":
+            tool = request["tools"][0]["function"]
+            return tool["name"], dict.fromkeys(tool["parameters"]["required"], re.findall(r"\w+", last["content"])[-1])
+        return f"I have read: {last['content']}"
+
+    def do_POST(self) -> None:
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        reply = self.reply(request)
+        if isinstance(reply, str):
+            message = {"role": "assistant", "content": reply}
+            deltas = [message | {"content": token} for token in re.findall(r"\s*\S+", reply)]
+        else:
+            call = {"index": 0, "id": f"call_{time.time_ns()}", "type": "function"}
+            call["function"] = {"name": reply[0], "arguments": json.dumps(reply[1])}
+            message = {"role": "assistant", "tool_calls": [call]}
+            deltas = [message]
+        head = {"id": f"chat_{time.time_ns()}", "created": int(time.time()), "model": request["model"]}
+        end = {"index": 0, "finish_reason": "stop" if isinstance(reply, str) else "tool_calls"}
+        self.send_response_only(200)
+        self.send_header("Content-Type", "text/event-stream" if request.get("stream") else "application/json")
+        self.end_headers()
+        if not request.get("stream"):
+            completion = head | {"object": "chat.completion", "choices": [end | {"message": message}]}
+            self.wfile.write(json.dumps(completion).encode())
+            return
+        for choice in [*({"index": 0, "delta": delta} for delta in deltas), end | {"delta": {}}]:
+            chunk = head | {"object": "chat.completion.chunk", "choices": [choice]}
+            self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
+            time.sleep(self.token_interval_s)
+        self.wfile.write(b"data: [DONE]\n\n")
+
+
+if __name__ == "__main__":
+    server = ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), ScriptedModel)
+    print(f"a scripted model is at http://127.0.0.1:{server.server_port}/v1", flush=True)
+    server.serve_forever()
