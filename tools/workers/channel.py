@@ -78,7 +78,7 @@ class ShutdownCode(_Message, frozen=True):
     is_running: bool
 
 
-class Unfit(_Message, frozen=True):
+class Unhealthy(_Message, frozen=True):
     """The worker still serves, but should be replaced. ``stack`` is that of the code that hangs, if any."""
 
     reason: str
@@ -98,7 +98,9 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | Unfit | FatalError | Exited
+Message = (
+    Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | Unhealthy | FatalError | Exited
+)
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 

@@ -1,4 +1,4 @@
-"""``HangMonitor``: notices that a worker's pulse has stopped, finds the cause, and ends the hang."""
+"""``HangMonitor``: notices that a worker's heartbeat has stopped, finds the cause, and ends the hang."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.control.thread import BLOCKED_CHECKS
 from zmesh.node.network import node_of
 from zmesh.tools.hang_watchdog import HANG_SIGNAL
-from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unfit
+from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unhealthy
+from zmesh.tools.workers.heartbeat import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.process import WorkerProcess
-from zmesh.tools.workers.pulse import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 
 INTERRUPT_TIMEOUT_S: Final = 2.0  # The loop must run again this soon after the signal.
 EVICTION_TIMEOUT_S: Final = 5.0  # An unavailable store may delay the kill by this much.
@@ -39,7 +39,7 @@ WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py
 
 
 class HangMonitor:
-    """Reads one worker's pulse at the idle checks of the supervisor.
+    """Reads one worker's heartbeat at the idle checks of the supervisor.
 
     At the limit, one signal makes the worker dump its stacks and interrupt the blocking code. If the loop then runs
     again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
@@ -54,7 +54,7 @@ class HangMonitor:
         self._last_tick = self._checked_at = self._silent_s = self._stopping_s = 0.0
         self._is_hung = asyncio.Event()
 
-    async def run(self, report: Callable[[WorkerProcess, Unfit], None]) -> None:
+    async def run(self, report: Callable[[WorkerProcess, Unhealthy], None]) -> None:
         """Watch until cancelled, or until the worker has been killed."""
         self._timers.add(self._check, self._timers.idle_interval_s / 2)
         try:
@@ -62,10 +62,10 @@ class HangMonitor:
                 await self._is_hung.wait()
                 last_tick = self._last_tick
                 hang = await self._interrupt()
-                report(self._worker, Unfit(hang.reason, hang.stack))
+                report(self._worker, Unhealthy(hang.reason, hang.stack))
                 if self._worker.timestamp(LOOP_OFFSET) == last_tick:
                     return await self._kill(hang)
-                self._worker.receive(Unfit(hang.reason, hang.stack))
+                self._worker.receive(Unhealthy(hang.reason, hang.stack))
                 self._is_hung.clear()
         finally:
             self._timers.remove(self._check)
@@ -109,7 +109,7 @@ class HangMonitor:
 
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
         """Signal these threads in turn. Returns their dumps, in which each of them is the "Current thread"."""
-        file = self._worker.pulse_file or -1
+        file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:
             with contextlib.suppress(ProcessLookupError):

@@ -16,7 +16,7 @@ from zmesh.tools.hash_seed import variables_for
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
-from zmesh.tools.workers.pulse import LOOP_OFFSET, TIMESTAMP, open_pulse_file
+from zmesh.tools.workers.heartbeat import LOOP_OFFSET, TIMESTAMP, open_heartbeat_file
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
@@ -38,14 +38,14 @@ class ForkServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
 
-    def fork(self, pulse_file: int) -> socket.socket:
+    def fork(self, heartbeat_file: int) -> socket.socket:
         """Request a new worker. Returns the supervisor's end of its channel. Raises ``OSError``."""
         if self._socket is None or self._process is None or self._process.poll() is not None:
             self._socket = self._start()
         ours, theirs = socket.socketpair()
         with theirs:
             try:
-                socket.send_fds(ours, [b"p"], [pulse_file])
+                socket.send_fds(ours, [b"p"], [heartbeat_file])
                 socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
             except OSError:
                 ours.close()
@@ -85,9 +85,9 @@ class WorkerProcess:
         self.ready: Ready | None = None
         self.failure: FatalError | None = None
         self.is_drained = False
-        self.pulse_file: int | None = None
+        self.heartbeat_file: int | None = None
         self.stalled_tick: float | None = None  # the last tick of its event loop before a silence of several seconds
-        self.unfit: channel.Unfit | None = None  # the first reason to replace it
+        self.unhealthy: channel.Unhealthy | None = None  # the first reason to replace it
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
@@ -105,7 +105,7 @@ class WorkerProcess:
         return self.timestamp(LOOP_OFFSET) != self.stalled_tick
 
     def timestamp(self, offset: int) -> float:
-        file = self.pulse_file
+        file = self.heartbeat_file
         return 0.0 if file is None else float(TIMESTAMP.unpack(os.pread(file, TIMESTAMP.size, offset))[0])
 
     @property
@@ -127,9 +127,9 @@ class WorkerProcess:
     async def watch(self, fork_server: ForkServer) -> None:
         """Fork the process, and follow its messages until it has exited."""
         try:
-            self.pulse_file = open_pulse_file()
+            self.heartbeat_file = open_heartbeat_file()
             reader, self._writer = await asyncio.open_unix_connection(
-                sock=fork_server.fork(self.pulse_file), limit=channel.MAX_LINE_BYTES
+                sock=fork_server.fork(self.heartbeat_file), limit=channel.MAX_LINE_BYTES
             )
             self._writer.writelines(self._unsent)
             async for message in channel.messages(reader):
@@ -141,9 +141,9 @@ class WorkerProcess:
         finally:
             if self._writer is not None:
                 self._writer.close()
-            if self.pulse_file is not None:
-                os.close(self.pulse_file)
-                self.pulse_file = None
+            if self.heartbeat_file is not None:
+                os.close(self.heartbeat_file)
+                self.heartbeat_file = None
             self.has_exited = True
             self._changed.set()
 
@@ -160,8 +160,8 @@ class WorkerProcess:
                 self.is_drained = True
             case channel.ShutdownCode(is_running):
                 self._runs_shutdown_code = is_running
-            case channel.Unfit():
-                self.unfit = self.unfit or message
+            case channel.Unhealthy():
+                self.unhealthy = self.unhealthy or message
             case FatalError():
                 self.failure = message
             case Exited(code):
@@ -192,10 +192,10 @@ class WorkerProcess:
             raise WorkerFailed
         return self.ready
 
-    async def wait_until_unfit(self) -> channel.Unfit | None:
+    async def wait_until_unhealthy(self) -> channel.Unhealthy | None:
         """Returns None if it has exited instead."""
-        await self._until(lambda: self.unfit is not None)
-        return self.unfit
+        await self._until(lambda: self.unhealthy is not None)
+        return self.unhealthy
 
     async def wait_until_exited(self) -> None:
         await self._until(lambda: self.has_exited)

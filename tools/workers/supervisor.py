@@ -27,7 +27,7 @@ from zmesh.tools.hash_seed import seed_of
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
-from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unfit
+from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.monitor import HangMonitor
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
@@ -42,7 +42,7 @@ HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
 RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on their way to an old worker
 RELOAD_STEP_S: Final = 0.5  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
 REMOVAL_S: Final = 1.5  # for the mesh to notice that a worker was killed
-STAND_IN_POLL_S: Final = 1.0
+SURGE_POLL_S: Final = 1.0
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
@@ -100,8 +100,8 @@ class Supervisor:
         self._all_started = asyncio.Event()
         self._blocked = asyncio.Event()  # A worker is blocked by code that may still succeed.
         self._announced: set[WorkerProcess] = set()  # those whose agents this node knows
-        self._replacing = asyncio.Lock()  # held by a restart, or by the replacement of an unfit worker
-        self._condemned: WeakSet[WorkerProcess] = WeakSet()  # those that were reported as unfit
+        self._replacing = asyncio.Lock()  # held by a restart, or by the replacement of an unhealthy worker
+        self._unhealthy: WeakSet[WorkerProcess] = WeakSet()  # those that were reported as unhealthy
         self._early_replacements = 0  # in a row, of workers that have reached the memory limit within ``STABLE_S``
         self._has_loaded = False  # whether the code has ever been imported
         self._last_traceback = ""
@@ -140,7 +140,7 @@ class Supervisor:
                 if self._settings.reload:
                     self._group.create_task(self._watch_source())
                     await asyncio.sleep(0)  # the watch must begin before the first import
-                self._group.create_task(self._provide_stand_ins())
+                self._group.create_task(self._provide_surge_workers())
                 for number in range(1, self._count + 1):
                     self._keep(self._spawn(number))
                 node_of(self._network).control.expect_joins([worker.name for worker in self._processes])
@@ -185,7 +185,7 @@ class Supervisor:
 
     async def _watch(self, worker: WorkerProcess) -> None:
         monitor = HangMonitor(self._network, worker, self._blocked.set)
-        monitoring = asyncio.ensure_future(monitor.run(self._report_unfit))
+        monitoring = asyncio.ensure_future(monitor.run(self._report_unhealthy))
         try:
             await worker.watch(self._fork_server)
         finally:
@@ -261,7 +261,7 @@ class Supervisor:
                 if not is_started:
                     await self._start(worker)
                 self._note_attempt(worker)
-                self._group.create_task(self._replace_when_unfit(worker))
+                self._group.create_task(self._replace_when_unhealthy(worker))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
                 if not worker.has_exited:
@@ -273,7 +273,7 @@ class Supervisor:
             self._print_traceback(worker)
             if not (self._has_loaded or self._settings.reload):
                 raise ConfigurationError(worker.failure.error if worker.failure else f"a worker {worker.exit_reason}")
-            if worker not in self._condemned:
+            if worker not in self._unhealthy:
                 exits += 1
                 self._report_exit(worker, exits)
                 self._note_attempt(worker)
@@ -282,14 +282,14 @@ class Supervisor:
             self._workers[worker.number] = worker
             is_started = False
 
-    async def _replace_when_unfit(self, worker: WorkerProcess) -> None:
+    async def _replace_when_unhealthy(self, worker: WorkerProcess) -> None:
         """Start a successor, and then stop the worker. If both cannot run at once, the keeper starts the successor."""
         began = time.monotonic()
-        if (unfit := await worker.wait_until_unfit()) is None:
+        if (unhealthy := await worker.wait_until_unhealthy()) is None:
             return
-        if worker not in self._condemned:
-            self._report_unfit(worker, unfit)
-        if not unfit.stack:  # every new worker may exceed the memory limit with its first call
+        if worker not in self._unhealthy:
+            self._report_unhealthy(worker, unhealthy)
+        if not unhealthy.stack:  # every new worker may exceed the memory limit with its first call
             self._early_replacements = self._early_replacements + 1 if time.monotonic() - began < STABLE_S else 0
             await asyncio.sleep(backoff_s(self._early_replacements))
         async with self._replacing:
@@ -311,24 +311,24 @@ class Supervisor:
         needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
         return worker.is_serving and not (needs_name or self._settings.reload)
 
-    async def _provide_stand_ins(self) -> None:
+    async def _provide_surge_workers(self) -> None:
         """Run one extra worker while slow code blocks all others. Replacing those would restart their slow jobs."""
         while await self._blocked.wait():
             workers = self.serving
             if workers and not any(each.is_answering for each in workers) and await self._can_overlap(workers[0]):
-                stand_in = self._spawn(self._free_number())
+                surge = self._spawn(self._free_number())
                 with contextlib.suppress(WorkerFailed):
-                    await unless(self._stop.restart, self._run_stand_in(stand_in))
-                self._print_traceback(stand_in)
-                await self._stop_worker(stand_in, skips_grace_period=False)
+                    await unless(self._stop.restart, self._run_surge_worker(surge))
+                self._print_traceback(surge)
+                await self._stop_worker(surge, skips_grace_period=False)
             self._blocked.clear()
 
-    async def _run_stand_in(self, stand_in: WorkerProcess) -> None:
-        await self._start(stand_in)
-        while stand_in.is_serving and stand_in.unfit is None:
-            if stand_in.is_answering and any(each.is_answering for each in self.serving if each is not stand_in):
-                stand_in.send(Stop(skips_grace_period=False, only_if_idle=True))
-            await asyncio.sleep(STAND_IN_POLL_S)
+    async def _run_surge_worker(self, surge: WorkerProcess) -> None:
+        await self._start(surge)
+        while surge.is_serving and surge.unhealthy is None:
+            if surge.is_answering and any(each.is_answering for each in self.serving if each is not surge):
+                surge.send(Stop(skips_grace_period=False, only_if_idle=True))
+            await asyncio.sleep(SURGE_POLL_S)
 
     def _free_number(self) -> int:
         used = {*self._workers, *(worker.number for worker in self._processes)}
@@ -343,10 +343,10 @@ class Supervisor:
         self._group.create_task(self._release_callers())
 
     async def _release_callers(self) -> None:
-        """Callers stop waiting once they know the successors of all old or unfit workers, or those have failed."""
+        """Callers stop waiting once they know the successors of all old or unhealthy workers, or those have failed."""
         await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
         async with self._replacing:
-            if not self._stop.restart.is_set() and self._condemned.isdisjoint(self._workers.values()):
+            if not self._stop.restart.is_set() and self._unhealthy.isdisjoint(self._workers.values()):
                 self._echo.metadata.pop(RELOADING_KEY, None)
 
     async def _retire(self, numbers: Iterable[int]) -> None:
@@ -469,15 +469,15 @@ class Supervisor:
         fields = {"node_id": worker.name, "pid": worker.pid, **more}
         self._log.event(Report(event, [f"{worker.name} (pid {worker.pid}) {text}"], fields), level)
 
-    def _report_unfit(self, worker: WorkerProcess, unfit: Unfit) -> None:
-        self._condemned.add(worker)
-        is_last = not any(each.is_answering and each not in self._condemned for each in self.serving)
+    def _report_unhealthy(self, worker: WorkerProcess, unhealthy: Unhealthy) -> None:
+        self._unhealthy.add(worker)
+        is_last = not any(each.is_answering and each not in self._unhealthy for each in self.serving)
         if is_last and worker in self._workers.values() and not self._stop.is_set:
             self._echo.metadata[RELOADING_KEY] = self._prefix  # Callers wait for the successor.
-        text = f"{unfit.reason}; replacing it"
-        self._report("worker_unfit", worker, text, logging.ERROR, reason=unfit.reason, stack=unfit.stack)
-        if unfit.stack:
-            print_error(*unfit.stack.splitlines())
+        text = f"{unhealthy.reason}; replacing it"
+        self._report("worker_unhealthy", worker, text, logging.ERROR, reason=unhealthy.reason, stack=unhealthy.stack)
+        if unhealthy.stack:
+            print_error(*unhealthy.stack.splitlines())
 
     def _report_exit(self, worker: WorkerProcess, exits: int) -> None:
         reason = worker.exit_reason

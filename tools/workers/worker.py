@@ -33,7 +33,7 @@ from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
-from zmesh.tools.workers.pulse import Pulse, track_executor_calls
+from zmesh.tools.workers.heartbeat import WorkerWatchdog, track_executor_calls
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
@@ -76,8 +76,8 @@ def _run(supervisor: socket.socket) -> int:
     return ExitCode.OK
 
 
-def _load_and_serve(supervisor: socket.socket, load: Load, pulse_file: int) -> None:
-    os.set_inheritable(pulse_file, False)
+def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) -> None:
+    os.set_inheritable(heartbeat_file, False)
     settings = load.settings
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]  # a real file
     console = Console(sys.stdout, as_json=settings.json, lost=lambda _: None, is_log=True)
@@ -99,7 +99,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load, pulse_file: int) -> N
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
         config = settings.network_config()
-        worker = WorkerNode(AgentNetwork(config), application, log, stop, pulse_file, settings)
+        worker = WorkerNode(AgentNetwork(config), application, log, stop, heartbeat_file, settings)
         with limiting_shutdown(stop, config.grace_period_s, load.label):
             zmesh.run(worker.run(supervisor.dup()))
 
@@ -113,10 +113,10 @@ class WorkerNode:
         application: Application,
         log: NodeLog,
         stop: StopRequest,
-        pulse_file: int,
+        heartbeat_file: int,
         settings: NodeSettings,
     ) -> None:
-        self._pulse_file = pulse_file
+        self._heartbeat_file = heartbeat_file
         self._settings = settings
         self._network = network
         self._application = application
@@ -170,8 +170,8 @@ class WorkerNode:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
-        pulse = Pulse(network, self._pulse_file, self._settings, writer.write)
-        serving = running(network, self._application, self._stop, pulse)
+        watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, writer.write)
+        serving = running(network, self._application, self._stop, watchdog)
         async with _logging_incidents(network, self._log), serving as agents:
             if self._stop.is_set:
                 return

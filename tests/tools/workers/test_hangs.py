@@ -141,7 +141,7 @@ def test_a_blocked_loop_is_interrupted_and_other_work_gets_the_grace_period(tmp_
         assert is_running(old["pid"])
         assert finish(tmp_path, innocent) == ["done"]
         wait_until_gone(old["pid"])
-        assert len(events(node, "worker_unfit")) == 1
+        assert len(events(node, "worker_unhealthy")) == 1
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_a_worker_that_cannot_be_interrupted_is_killed_and_only_the_culprit_pays
     with serving(tmp_path, "--workers", "1") as (node, mesh):
         innocent = start_innocent(tmp_path, mesh)
         assert_hung(mesh.remote("in_step").spawn("regex"), "re.match", attempts=2)
-        killed = [event["pid"] for event in events(node, "worker_unfit", 2)]
+        killed = [event["pid"] for event in events(node, "worker_unhealthy", 2)]
         node.expect(lambda event: event["event"] == "worker_started" and event["pid"] not in killed)
         assert_hung(mesh.remote("in_task").spawn("database"), "begin exclusive")
         assert set(finish(tmp_path, innocent)) == {"moved", "done"}
@@ -177,7 +177,7 @@ def test_a_thread_past_its_time_limit_gets_its_worker_replaced(tmp_path: Path) -
             mesh.remote("in_thread", timeout_s=2)("sleep")
         node.event("worker_stopped")
         mesh.remote("in_executor").spawn("database")
-        call, job = events(node, "worker_unfit", 2)
+        call, job = events(node, "worker_unhealthy", 2)
         assert "time.sleep(1000)" in call["stack"]
         assert "begin exclusive" in job["stack"]
         events(node, "worker_started", 3)
@@ -195,10 +195,10 @@ def test_slow_startup_and_a_suspended_machine_are_no_hang_but_a_leak_is_replaced
         pids = f"{parent_of(parent_of(pid))} {pid}"
         os.system(f"kill -STOP {pids}; sleep 5; kill -CONT {pids}")
         assert mesh.remote("whoami", timeout_s=PATIENCE_S)(3.0)[1] == pid
-        assert not events(node, "worker_unfit")
+        assert not events(node, "worker_unhealthy")
         (tmp_path / "go").touch()
         mesh.remote("leak", timeout_s=PATIENCE_S)(150)
-        assert "more than its limit" in node.event("worker_unfit", pid=pid)["reason"]
+        assert "more than its limit" in node.event("worker_unhealthy", pid=pid)["reason"]
         assert "reason" not in node.event("worker_stopped", pid=pid)
         assert len(events(node, "worker_started")) == 2
 
@@ -227,7 +227,7 @@ def test_by_default_a_slow_job_keeps_its_worker_while_an_extra_one_serves(tmp_pa
         mesh.remote("whoami", timeout_s=PATIENCE_S)(3.0)
         assert finish(tmp_path, innocent) == ["done"]
         node.event("worker_stopped", pid=extra["pid"])
-        assert not events(node, "worker_unfit")
+        assert not events(node, "worker_unhealthy")
         assert_hung(mesh.remote("limited").spawn(), "time.sleep(1000)")
 
 

@@ -60,14 +60,14 @@ def test_a_job_that_sleeps_with_the_gil_pays_alone_and_calls_wait_for_the_succes
         assert mesh.remote("whoami", timeout_s=PATIENCE_S)(0.0)[1] != old
         assert_hung(culprit, "pthread_mutex_lock")
         assert finish(tmp_path, innocent) == ["moved", "done"]
-        assert len(events(node, "worker_unfit")) == 1
+        assert len(events(node, "worker_unhealthy")) == 1
         soon(lambda: all("workers.reloading" not in each.metadata for each in mesh.registry.agents()), "callers wait")
 
 
 def test_a_call_that_hangs_in_the_executor_gets_its_worker_replaced_gracefully(tmp_path: Path) -> None:
     with serving(tmp_path, "--workers", "1", more_code=FULL_EXECUTOR) as (node, mesh):
         mesh.remote("abandon", timeout_s=PATIENCE_S)()
-        assert "time.sleep(1000)" in node.event("worker_unfit")["stack"]
+        assert "time.sleep(1000)" in node.event("worker_unhealthy")["stack"]
         old, _ = events(node, "worker_started", 2)
         assert is_running(old["pid"]), "an actor does not depend on the worker's name, so the successor starts first"
         assert "reason" not in node.event("worker_stopped")

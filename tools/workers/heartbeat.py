@@ -26,7 +26,7 @@ from zmesh.functions.jobs.diagnostics.stacks import call_stack, format_stack
 from zmesh.functions.thread_pool import abandoned_calls
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.hang_watchdog import DEBUGGER_FILES, HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
-from zmesh.tools.workers.channel import Unfit, encode
+from zmesh.tools.workers.channel import Unhealthy, encode
 
 _log = logging.getLogger("zmesh.node")
 
@@ -38,7 +38,7 @@ STACKS_OFFSET: Final = 24
 MIB: Final = 2**20
 
 
-def open_pulse_file() -> int:
+def open_heartbeat_file() -> int:
     try:
         file = open_memory_file()
     except OSError:
@@ -65,7 +65,7 @@ def track_executor_calls(loop: Any) -> None:
     loop.run_in_executor = run_tracked
 
 
-class Pulse(HangWatchdog):
+class WorkerWatchdog(HangWatchdog):
     """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
 
     _fallback_limit_s = MAX_BLOCK_S
@@ -96,7 +96,9 @@ class Pulse(HangWatchdog):
         self._begin_interval()
         os.pwrite(self._file, TIMESTAMP.pack(self._ticked_at) + TIMESTAMP.pack(self._spared_until), LOOP_OFFSET)
         if self._memory_limit and (used := resident_bytes()) > self._memory_limit:
-            self._send(encode(Unfit(f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB")))
+            self._send(
+                encode(Unhealthy(f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB"))
+            )
         if abandoned_calls and self._timeout_s and self._spared_until != inf:
             self._check_threads(asyncio.get_running_loop().time())
         return self._timers.next_idle_check(now)
@@ -108,7 +110,7 @@ class Pulse(HangWatchdog):
             stack = call_stack(call)
             if stack is not None and (self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack)):
                 reason = f"has a thread that still runs {limit_s:g} s after its call or job timed out or was cancelled"
-                self._send(encode(Unfit(reason, format_stack(stack))))
+                self._send(encode(Unhealthy(reason, format_stack(stack))))
                 self._has_hung_threads = True
 
     def _enforce(self, blocked_s: float) -> None:
