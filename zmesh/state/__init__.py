@@ -10,6 +10,7 @@ docs/design/10-shared-state.md the design.
 - ``state``: ``State``, its local backend, and ``StateHost``, which assembles both stores on a node
 - ``values``: the local backend of counters, flags, registers, sets and maps; documents and versioned bytes
 - ``consistency``: how each consistency level reads and writes
+- ``large_values``: writes the large values of jobs and actors in chunks, and deletes unused chunks
 - ``channel``: messages between the stores of different nodes
 - ``storage``: what the stores need from a node's home directory
 - ``lazy_start``: loads the stores on first use, so that short programs start quickly

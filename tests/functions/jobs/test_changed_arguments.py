@@ -433,7 +433,7 @@ def test_later_operations_record_what_the_thread_of_an_abandoned_step_changes():
     assert second == ["late"]
 
 
-@pytest.mark.parametrize(("make", "reason"), [(object, "`object` cannot"), (lambda: bytes(600_000), "too large")])
+@pytest.mark.parametrize(("make", "reason"), [(object, "`object` cannot"), (lambda: bytes(17_000_000), "too large")])
 @on_rig
 async def test_a_change_that_cannot_be_recorded_blocks_only_a_replay(rig, make, reason):
     def attach(messages):

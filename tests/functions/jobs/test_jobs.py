@@ -135,7 +135,7 @@ async def test_mistakes_are_refused_before_a_job_is_stored(mesh):
         (node.remote(plain).spawn(), zmesh.UsageError, "durable=True"),
         (node.remote(double).spawn_as("a/b", Order("tea")), zmesh.UsageError, "without '/'"),
         (node.remote(double, to=7).spawn(Order("tea")), zmesh.UsageError, "any free worker"),
-        (node.remote(keep).spawn(bytes(512 * KIB)), zmesh.MessageTooLarge, "pass a reference to it"),
+        (node.remote(keep).spawn(bytes(17_000_000)), zmesh.MessageTooLarge, "pass a reference to it"),
         (node.remote(double).job("nothing").result(), zmesh.UnknownJob, "has no job 'nothing'"),
         (node.jobs.list(state="late"), zmesh.UsageError, "queued, running"),
     ]:

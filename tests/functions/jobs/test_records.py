@@ -11,7 +11,6 @@ from zmesh.functions.jobs.records import (
     EndedJob,
     JobKeys,
     JobRecord,
-    checked_size,
     declined,
     describe_declined,
     is_same_claim,
@@ -121,11 +120,8 @@ def test_the_key_of_a_worker_has_its_format_and_its_stall():
     assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x06why")] == ["", "", "why"]
 
 
-def test_sizes_are_rounded_up_to_a_power_of_two_and_limited():
+def test_sizes_are_rounded_up_to_a_power_of_two():
     assert [size_class_of(size) for size in (0, 1024, 1025, 2048, 2049)] == [10, 10, 11, 11, 12]
-    assert len(checked_size(bytes(511 * 1024), "it")) == 511 * 1024
-    with pytest.raises(zmesh.MessageTooLarge):
-        checked_size(bytes(511 * 1024 + 1), "it")
 
 
 @pytest.mark.parametrize("job_id", ["", "x" * 201, "a/b", "a\n", 7])

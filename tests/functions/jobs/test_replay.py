@@ -607,7 +607,7 @@ async def test_a_step_is_retried_unless_the_function_lists_its_error(rig, is_job
     assert rig.effects == ["flaky", "flaky", "broken", "broken", "missing"]
 
 
-@pytest.mark.parametrize("result", [bytes(600_000), object()], ids=["large", "unserializable"])
+@pytest.mark.parametrize("result", [bytes(17_000_000), object()], ids=["large", "unserializable"])
 @on_rig
 async def test_a_step_whose_result_cannot_be_stored_is_not_retried(rig, result):
     def draw():

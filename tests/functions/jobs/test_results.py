@@ -12,9 +12,9 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from zmesh.functions.jobs.records import MAX_VALUE_BYTES
-from zmesh.functions.jobs.results import COMPRESSED, PLAIN, StoredResult, encode_result, json_of
+from zmesh.functions.jobs.results import COMPRESSED, MAX_INLINE_BYTES, PLAIN, StoredResult, encode_result, json_of
 from zmesh.functions.signatures import Signature
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 pytestmark = pytest.mark.computes
 
@@ -57,7 +57,13 @@ def test_the_json_of_a_number_with_a_serializer_is_stored():
 
 @pytest.mark.parametrize(
     ("size", "kind"),
-    [(10, PLAIN), (MAX_VALUE_BYTES, PLAIN), (MAX_VALUE_BYTES + 1, COMPRESSED), (16_744_448, COMPRESSED)],
+    [
+        (10, PLAIN),
+        (MAX_INLINE_BYTES, PLAIN),
+        (MAX_INLINE_BYTES + 1, COMPRESSED),
+        (16_744_448, COMPRESSED),
+        (16_744_449, PLAIN),
+    ],
 )
 def test_json_that_does_not_fit_into_a_value_is_compressed(size, kind):
     result = stored(Shown(size=size))
@@ -65,8 +71,12 @@ def test_json_that_does_not_fit_into_a_value_is_compressed(size, kind):
     assert json.loads(json_of(result)) == "x" * (size - 2)
 
 
-@pytest.mark.parametrize("value", [Shown(size=16_744_449), Shown(size=1_100_000, is_random=True)])
-def test_json_that_is_too_large_is_an_error_only_for_those_who_ask_for_it(value):
+def test_json_that_does_not_fit_when_compressed_is_left_to_chunks():
+    assert stored(Shown(size=1_100_000, is_random=True)).json[:1] == PLAIN
+
+
+def test_json_that_is_too_large_is_an_error_only_for_those_who_ask_for_it():
+    value = Shown(size=50 * 2**20)
     result = stored(value)
     assert zmesh.unpack(result.packed, Shown) == value
     with pytest.raises(zmesh.HandlerFailed, match=r"bytes as JSON.*Job\.result\(\)") as caught:

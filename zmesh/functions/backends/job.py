@@ -16,14 +16,15 @@ from zmesh.functions.encoding import is_json, read_untyped, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
+from zmesh.functions.jobs.records import JobRecord, item_at, read_record
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.functions.values.sending import accepts_class_names
 from zmesh.functions.values.wire import CLASS_MARK
-from zmesh.state.protocol.kv_store import Get
+from zmesh.state.protocol.chunks import checked_size
+from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however short its timeout
@@ -77,13 +78,22 @@ class LocalJob:
         current = None if status is None else read_record(status.value)
         if current is None or current.uid != record.uid:  # then a missing JSON does not mean that there was none
             raise self._expired()
-        return json_of(StoredResult(packed, None if json is None else json.value))
+        if json is None:
+            return untyped_json(await self._load(packed))
+        return json_of(StoredResult(b"", await self._load(json)))
 
     async def _packed(self, timeout_s: float | None) -> bytes:
         _, packed = await self._finished(timeout_s)
-        return packed
+        return await self._load(packed)
 
-    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
+    async def _load(self, result: KeyValue) -> bytes:
+        store = await self._store_of(self.function)
+        whole = await retry_until_available(store.strong.load, result, STORE_TIMEOUT_S)
+        if whole is None:
+            raise self._expired()
+        return whole.value
+
+    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, KeyValue]:
         store = await self._store_of(self.function)
         began = store.strong.clock()
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
@@ -106,7 +116,7 @@ class LocalJob:
             raise self._error_of(record, await store.traceback(record))
         if result is None:
             raise self._expired()
-        return record, result.value
+        return record, result
 
     def _expired(self) -> UnknownJob:
         return UnknownJob(

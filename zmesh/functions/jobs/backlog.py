@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from zmesh.errors import BacklogFull
-from zmesh.functions.jobs.records import MAX_SIZE_CLASS, MIN_SIZE_CLASS, JobKeys
+from zmesh.functions.jobs.records import MAX_EXTRA_MIB, MAX_SIZE_CLASS, MIN_SIZE_CLASS, JobKeys, backlog_bytes
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
 GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
@@ -46,7 +46,7 @@ class JobBacklog:
     def grant(self, size_class: int, counters: Sequence[KeyValue]) -> None:
         """Allow further jobs of a size class, given the current counters. Raises ``BacklogFull``."""
         spawned, unfinished = self.update(counters)
-        fitting = self.free_bytes >> size_class
+        fitting = self.free_bytes // backlog_bytes(size_class)
         if fitting <= 0:
             raise BacklogFull(
                 f"the job queue of {self._function} is full ({unfinished:,} unfinished jobs, limit "
@@ -60,10 +60,16 @@ class JobBacklog:
         versions = {counter.key: counter.version for counter in counters}
         spawned = {}
         unfinished = 0
+        large = 0
         self.free_bytes = self._limit_bytes
-        for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + 1):
+        for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + MAX_EXTRA_MIB + 1):
             spawned[size_class] = versions.get(self._keys.count("in", size_class), 0)
             count = spawned[size_class] - versions.get(self._keys.count("out", size_class), 0)
-            unfinished += count
-            self.free_bytes -= count << size_class
+            if size_class <= MAX_SIZE_CLASS:
+                unfinished += count
+                large = count
+                self.free_bytes -= count << size_class
+            else:
+                # These jobs are also in the last size class, which alone counts a cancellation by an earlier version.
+                self.free_bytes -= min(count, large) * (backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS))
         return spawned, unfinished

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.process.tracebacks import release_locals
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
@@ -63,7 +64,8 @@ from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
-from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Range, TxnDone
+from zmesh.state.large_values import collect_chunks
+from zmesh.state.protocol.kv_store import VALUE_BYTES, Delete, KeyValue, Operation, Put, Range, TxnDone
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 
 logger = logging.getLogger("zmesh.jobs")
@@ -210,6 +212,8 @@ class Execution(JobInvocation):
             self._lifecycle.end()
             self._count_attempt(outcome, began)
             await (self._storing_timeout or self._store_outcome(outcome))
+            if self.is_settled:
+                await self._claim.discard_uploads()
         finally:
             if timer is not None:
                 timer.cancel()
@@ -349,6 +353,8 @@ class Execution(JobInvocation):
         if done is not None:
             answers = [answer.key for answer in page_at(done, -1).items]
             await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
+            if self._journal.data_bytes > VALUE_BYTES:
+                await retry_until_available(collect_chunks, self._store.strong, prefix)
 
     def _unneeded_keys(self) -> tuple[list[str], int]:
         """The data keys to delete when the job is done, and the size of those that stay."""

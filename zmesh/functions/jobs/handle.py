@@ -347,7 +347,7 @@ def _compact_answer(data: bytes) -> bytes:
     """Validate JSON without decoding it, so that a large answer costs no memory, and a number loses no digit."""
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return msgspec.json.format(str(data, "utf-8"), indent=-1).encode()
-    from zmesh.functions.jobs.records import checked_size  # It imports the Raft store's types.
+    from zmesh.state.protocol.chunks import checked_size  # It imports the Raft store's types.
 
     try:  # it is invalid, or has a byte order mark
         return write(reader_of(Any).read(checked_size(data, "the answer"), as_json=True), as_json=True)

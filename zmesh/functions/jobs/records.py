@@ -14,11 +14,9 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from zmesh.base.moved import former_names
-from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
+from zmesh.state.protocol.chunks import JOBS
 from zmesh.state.protocol.kv_store import (
-    KIB,
-    VALUE_BYTES,
     Compare,
     CompareTarget,
     Delete,
@@ -29,14 +27,14 @@ from zmesh.state.protocol.kv_store import (
     Relation,
     TxnDone,
 )
-from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOBS
+from zmesh.state.strong.access_check import JOB_ARGUMENTS
 from zmesh.state.strong.store import unexpected
 
-MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or a result; the rest is for its header
 # A job counts as 2**size_class bytes of the backlog.
 MIN_SIZE_CLASS: Final = 10
 ENDED_JOB_BYTES: Final = 1024  # the memory that the keys of an ended job take on each replica, beside their values
-MAX_SIZE_CLASS: Final = 20
+MAX_SIZE_CLASS: Final = 20  # Earlier versions take a record with a larger class for no job at all.
+MAX_EXTRA_MIB: Final = 16
 JOB_FORMAT: Final = 6  # the latest storage format of a history that this version can replay
 FORMAT_5: Final = 5  # the first with ordered histories, attempts, time limits and cleanup steps
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
@@ -72,6 +70,11 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
     began_ms: int = 0  # when the latest attempt began, until that attempt has a key of its own
     cancelled_ms: int = 0  # when that attempt was cancelled
+    extra_mib: Annotated[int, Meta(ge=0, le=MAX_EXTRA_MIB)] = 0  # of its arguments, beyond ``MAX_SIZE_CLASS``
+
+    @property
+    def backlog_class(self) -> int:
+        return self.size_class + self.extra_mib
 
     @property
     def generation(self) -> int:
@@ -193,17 +196,15 @@ def without_error(record: JobRecord) -> JobRecord:
 
 
 def size_class_of(size: int) -> int:
-    """The base-2 logarithm of a size in bytes, rounded up."""
-    return max(MIN_SIZE_CLASS, (size - 1).bit_length())
+    """The base-2 logarithm of a size in bytes, rounded up, within the range of the size classes."""
+    return min(MAX_SIZE_CLASS, max(MIN_SIZE_CLASS, (size - 1).bit_length()))
 
 
-def checked_size(data: bytes, what: str) -> bytes:
-    if len(data) > MAX_VALUE_BYTES:
-        raise MessageTooLarge(
-            f"{what}: {len(data):,} bytes, but a job can store at most {MAX_VALUE_BYTES:,} per value: keep large data "
-            "in a file or a database, and pass a reference to it"
-        )
-    return data
+def backlog_bytes(backlog_class: int) -> int:
+    """How much of the backlog a job takes. Each class doubles that up to 1 MiB, and then adds 1 MiB."""
+    if backlog_class <= MAX_SIZE_CLASS:
+        return 1 << backlog_class
+    return (backlog_class - MAX_SIZE_CLASS + 1) << MAX_SIZE_CLASS
 
 
 # -- keys --------------------------------------------------------------------------------------------------------------
@@ -216,6 +217,7 @@ class JobKeys:
 
     def __init__(self, function: str) -> None:
         root = f"{JOBS}{function}/"
+        self.root = root
         self.directory_entry = DIRECTORY + function
         self.live = f"{root}live/"  # what workers watch: the following keys, up to ``status``
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
@@ -255,6 +257,10 @@ class JobKeys:
         """The key that is put whenever a job of this size class comes "in" to the backlog, or goes "out"."""
         return f"{self.counts}{direction}/{size_class}"
 
+    def count_writes(self, direction: str, record: JobRecord) -> list[Put]:
+        """A job above 1 MiB has a second counter, beside the one that earlier versions know."""
+        return [Put(self.count(direction, each), b"") for each in sorted({record.size_class, record.backlog_class})]
+
     def end_key(self, record: JobRecord) -> str:
         """The job's key in the list of ended jobs, which sorts by time."""
         return f"{self.ended}{record.changed_ms:015d} {record.uid}"
@@ -285,7 +291,7 @@ class JobKeys:
         size += ENDED_JOB_BYTES + len(value)
         ended = EndedJob(job_id, size, has_data or has_log, is_done, parent_key_of(record), has_only_log)
         return (
-            Put(self.count("out", record.size_class), b""),
+            *self.count_writes("out", record),
             Delete(self.open + job_id) if cleanup is None else Put(self.open + job_id, write_open_record(cleanup)),
             Put(self.status + job_id, value),
             Put(self.end_key(record), _encode(ended)),

@@ -13,15 +13,18 @@ from typing import Final, NamedTuple
 
 from zmesh.errors import HandlerFailed
 from zmesh.functions.encoding import Mismatch, as_json
-from zmesh.functions.jobs.records import MAX_VALUE_BYTES, checked_size
 from zmesh.functions.signatures import Signature
 from zmesh.functions.values.wire import CLASS_MARK
 from zmesh.messaging.mailboxes.handlers import describe_error
+from zmesh.state.protocol.chunks import MAX_CHUNKS, checked_size
+from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
 RESULT_JSON: Final = "json"  # follows the prefix of a job's data
-MAX_JSON_BYTES: Final = 32 * MAX_VALUE_BYTES  # before compression; bounds what a reader decompresses
+MAX_INLINE_BYTES: Final = VALUE_BYTES - KIB  # of JSON that is stored without chunks
+MAX_JSON_BYTES: Final = 32 * MAX_INLINE_BYTES  # before compression; bounds what a reader decompresses
 # Of a result with its JSON. They share a transaction of at most 1 MiB with the job's status, timeline and log.
 MAX_UNCOMPRESSED_BYTES: Final = 768 * 1024
+MAX_COMPRESSED_BYTES: Final = 960 * 1024
 MAX_ERROR_CHARS: Final = 4096
 # The first byte of the stored JSON says what follows.
 PLAIN: Final = b"j"
@@ -51,12 +54,15 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
 
 
 def _stored_json(json: bytes, packed_bytes: int) -> bytes:
-    if len(json) <= min(MAX_VALUE_BYTES, MAX_UNCOMPRESSED_BYTES - packed_bytes):
+    if len(json) <= min(MAX_INLINE_BYTES, MAX_UNCOMPRESSED_BYTES - packed_bytes):
         return PLAIN + json
-    if len(json) <= MAX_JSON_BYTES:
+    # Earlier versions can read compressed JSON, unless the result itself has chunks.
+    if len(json) <= MAX_JSON_BYTES and packed_bytes <= VALUE_BYTES:
         compressed = zlib.compress(json)
-        if len(compressed) <= MAX_VALUE_BYTES:
+        if len(compressed) <= min(MAX_INLINE_BYTES, MAX_COMPRESSED_BYTES - packed_bytes):
             return COMPRESSED + compressed
+    if len(json) < MAX_CHUNKS * VALUE_BYTES:
+        return PLAIN + json
     text = (
         f"the result has {len(json):,} bytes as JSON, which is more than a job can store: read it with Job.result(), "
         "or keep large data in a file or a database, and return a reference to it"

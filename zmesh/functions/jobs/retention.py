@@ -16,6 +16,7 @@ from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, abs
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.state.large_values import collect_chunks
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
 
@@ -79,6 +80,7 @@ class JobRetention:
                     for error in await asyncio.gather(*deletions, return_exceptions=True):
                         if error is not None:
                             raise error
+                await retry_until_available(collect_chunks, self._store, self._keys.root)
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
             logger.debug("cannot remove finished jobs right now: %s", error)
 

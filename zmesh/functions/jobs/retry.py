@@ -16,6 +16,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.protocol.chunks import reference_in
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
 from zmesh.state.strong.store import StrongStore
 
@@ -133,6 +134,15 @@ async def delete_all(store: StrongStore, keys: Sequence[str]) -> None:
     for first in range(0, len(keys), MAX_TXN_OPERATIONS):
         deletes = tuple(map(Delete, keys[first : first + MAX_TXN_OPERATIONS]))
         await retry_until_available(store.transact, Txn((), deletes), STORE_TIMEOUT_S)
+
+
+async def load_all(store: StrongStore, items: Sequence[KeyValue]) -> list[KeyValue]:
+    """The items with their whole values. One that has been deleted meanwhile keeps its undecodable reference."""
+    loaded = list(items)
+    for index, item in enumerate(items):
+        if reference_in(item.value) is not None:
+            loaded[index] = await retry_until_available(store.load, item, STORE_TIMEOUT_S) or item
+    return loaded
 
 
 async def watch_forever(

@@ -27,7 +27,7 @@ from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.queries.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
 from zmesh.functions.jobs.queries.filters import JobFilter, unknown_function_warning
 from zmesh.functions.jobs.queries.index import IndexedJobStore
-from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
+from zmesh.functions.jobs.records import DIRECTORY, JobKeys, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
 from zmesh.functions.jobs.settings import JobSettings, checked_settings
@@ -37,6 +37,7 @@ from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
+from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.authorized_store import authorized
 

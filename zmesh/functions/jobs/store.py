@@ -45,6 +45,7 @@ from zmesh.functions.jobs.records import (
     FORMAT_5,
     JOB_CHILD,
     JOB_FORMAT,
+    MAX_SIZE_CLASS,
     JobKeys,
     JobRecord,
     StepRecord,
@@ -72,6 +73,8 @@ from zmesh.functions.jobs.status import (
 )
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.state.large_values import ChunkWriter
+from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import (
     KIB,
     Compare,
@@ -236,7 +239,7 @@ class JobStore(ABC):
         now_ms = self.runtime.wall_ms()
         tag_chars = sum(len(name) + len(text) for name, text in tags.items())
         start_ms = options.start_ms(now_ms)
-        return JobRecord(
+        record = JobRecord(
             uid=uid,
             size_class=size_class_of(len(arguments) + tag_chars * 2),  # the record is stored under two keys
             caller=self.runtime.node_id,
@@ -252,6 +255,9 @@ class JobStore(ABC):
             time_limit_s=options.time_limit_s,
             format=FORMAT_5 if options.time_limit_s else 0,  # earlier versions would ignore the limit
         )
+        if needs_chunks(from_caller(record.caller, arguments)):
+            return replace(record, format=JOB_FORMAT, extra_mib=(len(arguments) - 1) >> MAX_SIZE_CLASS)
+        return record
 
     def _put_arguments(self, record: JobRecord, arguments: bytes) -> Put:
         return Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
@@ -278,7 +284,7 @@ class JobStore(ABC):
         """
         keys = self.keys
         status_key = keys.status + job_id
-        writes = [Put(keys.count("in", record.size_class), b""), *other_writes]
+        writes = [*keys.count_writes("in", record), *other_writes]
         if parent is not None:  # the fence keeps a cancelled parent from spawning a child that nobody cancels
             record = parent.adopted(record)
             guards = (*guards, parent.fence)
@@ -288,25 +294,28 @@ class JobStore(ABC):
         reads: list[Operation] = [Get(status_key), Range(keys.counts)]
         for guard in guards:
             reads.append(Get(guard.key))
-        while True:
-            has_room = self.backlog.has_room(record.size_class)  # a later grant would count jobs that the check has not
-            if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
-                await self._check_quota(record.owner, None if revision else job_id)
-            otherwise = tuple(reads)
-            if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
-                otherwise += (Put(keys.directory_entry, b""),)
-            txn = Txn((*conditions, has_room), tuple(writes), otherwise)
-            done = await self.strong.transact(txn, self.timeout_s)
-            if done.succeeded:
-                self.record_revision(done.revision)
-                self._last_spawn = job_id, done.revision
-                return True
-            if _revision_at(done, 0) != revision:
-                return False
-            for index, guard in enumerate(guards, start=2):
-                if guard != unchanged(guard.key, _revision_at(done, index)):
-                    raise GuardFailed
-            self.backlog.grant(record.size_class, page_at(done, 1).items)
+        writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
+        async with aclosing(writer):
+            while True:
+                # This comes first, because a later grant would count jobs that the quota check has not.
+                has_room = self.backlog.has_room(record.backlog_class)
+                if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
+                    await self._check_quota(record.owner, None if revision else job_id)
+                otherwise = tuple(reads)
+                if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
+                    otherwise += (Put(keys.directory_entry, b""),)
+                txn = Txn((*conditions, has_room), tuple(writes), otherwise)
+                done = await writer.transact(txn, self.timeout_s)
+                if done.succeeded:
+                    self.record_revision(done.revision)
+                    self._last_spawn = job_id, done.revision
+                    return True
+                if _revision_at(done, 0) != revision:
+                    return False
+                for index, guard in enumerate(guards, start=2):
+                    if guard != unchanged(guard.key, _revision_at(done, index)):
+                        raise GuardFailed
+                self.backlog.grant(record.backlog_class, page_at(done, 1).items)
 
     @abstractmethod
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
@@ -649,24 +658,25 @@ class JobStore(ABC):
         open_question_id = record.question_id
         has_workers = bool(self._workers)
         answer_key = f"{self.keys.data(record)}{JOB_ANSWER}{open_question_id}"
-        while True:
-            if record.state is not JobState.ASKING or record.question_id != open_question_id:
-                raise WrongJobState(
-                    f"job {job_id!r} is {record.state}, and is not waiting for an answer to this question"
-                )
-            if question_id not in (None, open_question_id):
-                raise WrongJobState(
-                    f"job {job_id!r} is now waiting for an answer to another question: {record.question!r:.200}"
-                )
-            conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
-            writes = Put(answer_key, data), Put(self.keys.answered, job_id.encode())
-            otherwise = Get(status.key), Get(answer_key)
-            done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
-            if done.succeeded:
-                break
-            if item_at(done, 1) is not None:
-                raise WrongJobState(f"the question of job {job_id!r} has already been answered")
-            record, status = self._decode(job_id, item_at(done, 0))
+        async with aclosing(ChunkWriter(self.strong, lambda _, reference: reference)) as writer:
+            while True:
+                if record.state is not JobState.ASKING or record.question_id != open_question_id:
+                    raise WrongJobState(
+                        f"job {job_id!r} is {record.state}, and is not waiting for an answer to this question"
+                    )
+                if question_id not in (None, open_question_id):
+                    raise WrongJobState(
+                        f"job {job_id!r} is now waiting for an answer to another question: {record.question!r:.200}"
+                    )
+                conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
+                writes = Put(answer_key, data), Put(self.keys.answered, job_id.encode())
+                otherwise = Get(status.key), Get(answer_key)
+                done = await writer.transact(Txn(conditions, writes, otherwise), self.timeout_s)
+                if done.succeeded:
+                    break
+                if item_at(done, 1) is not None:
+                    raise WrongJobState(f"the question of job {job_id!r} has already been answered")
+                record, status = self._decode(job_id, item_at(done, 0))
         timeout_s = self.runtime.with_min_wait(VALIDATION_TIMEOUT_S) if has_workers else 0.0
         with suppress(TimeoutError, UnknownJob):
             async with asyncio.timeout(timeout_s), aclosing(self.changes(job_id)) as changes:

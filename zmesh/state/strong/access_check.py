@@ -12,6 +12,7 @@ from typing import Final
 from zmesh.base.model import RESERVED_KEYS
 from zmesh.security.policy.enforcer import AccessControl, explain_unsealed
 from zmesh.security.policy.rules import ANYTHING, Act, pattern_below
+from zmesh.state.protocol.chunks import JOBS, STATE_CHUNKS, owner_of
 from zmesh.state.protocol.kv_codec import (
     GroupAction,
     ManageGroup,
@@ -40,8 +41,7 @@ WORK: Final = "~work/"  # singletons, periodic work and keyed agents
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a slash
 KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
 WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
-JOBS: Final = "~job/"  # followed by the name of a function and a slash
-# what follows "data/TOKEN/" there
+# what follows "~job/NAME/data/TOKEN/"
 JOB_ARGUMENTS = "arguments"
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
@@ -95,7 +95,7 @@ class StrongAccessCheck:
             inner = command.command if isinstance(command, SessionCommand) else command
             operations = (*inner.then, *inner.else_) if isinstance(inner, Txn) else ()
             for put in (each for each in operations if isinstance(each, Put) and each.key.startswith(JOBS)):
-                if _data_name(put.key) == JOB_ARGUMENTS and caller_of(put.value)[0] != node_id:
+                if data_name(put.key) == JOB_ARGUMENTS and caller_of(put.value)[0] != node_id:
                     return True
         return False
 
@@ -191,14 +191,18 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
     for operation in operations:
         if isinstance(operation, Put | Delete):
             written.add(operation.key)
-            if isinstance(operation, Put) and operation.key.startswith(JOBS):
+            if owner := owner_of(operation.key):  # Whoever may put a value may put and delete its chunks.
+                yield from _needs_of_operations([Put(owner, b"")])
+            elif isinstance(operation, Put) and operation.key.startswith(JOBS):
                 yield from _need_of_job(Act.WRITE, operation.key, None if operation.lease else operation.value)
             else:
                 yield from _need(Act.WRITE, operation.key)
+        elif isinstance(operation, Range) and operation.prefix.startswith(STATE_CHUNKS):
+            yield Act.READ, ANYTHING
         elif isinstance(operation, Range):
             yield from _need(Act.READ, operation.prefix, is_prefix=True)
         elif operation.key not in written:
-            yield from _need(Act.READ, operation.key)
+            yield from _need(Act.READ, owner_of(operation.key) or operation.key)
 
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
@@ -247,12 +251,12 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     elif remainder.startswith("status/"):
         is_callers = value.startswith(CALLERS_STATES)
     else:
-        data = _data_name(key)
+        data = data_name(key)
         is_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
     yield Act.ASK if is_callers else Act.OFFER, name
 
 
-def _data_name(key: str) -> str:
+def data_name(key: str) -> str:
     """What follows "~job/NAME/data/TOKEN/"; "" for another key."""
     parts = key.split("/", 4)
     return parts[4] if len(parts) == 5 and parts[2] == "data" else ""

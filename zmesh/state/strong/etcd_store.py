@@ -47,6 +47,7 @@ from zmesh.errors import (
 )
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.chunks import owner_of
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
 from zmesh.state.protocol.kv_store import (
     GRACE,
@@ -514,7 +515,8 @@ class KeySpace:
             put = PutRequest(self._full(operation.key), operation.value, operation.lease, prev_kv=True)
             return EtcdRequestOp(request_put=put)
         if isinstance(operation, Delete):
-            return EtcdRequestOp(request_delete_range=DeleteRangeRequest(self._full(operation.key), prev_kv=True))
+            prev_kv = not owner_of(operation.key)  # Nobody needs the version of a chunk, and its value is large.
+            return EtcdRequestOp(request_delete_range=DeleteRangeRequest(self._full(operation.key), prev_kv=prev_kv))
         return self.read(operation)
 
     def read(self, read: Read, revision: int = 0) -> EtcdRequestOp:

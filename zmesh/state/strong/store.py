@@ -7,6 +7,7 @@ A ``StrongStore`` is the mesh's own Raft group (``client.StrongClient``), or an 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
@@ -26,6 +27,7 @@ from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, 
 from zmesh.state.api.locks import IN_USE, TTL_S, Lock, LockSettings, checked_lock_ttl
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.protocol.chunks import reference_in
 from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
@@ -191,7 +193,31 @@ class StrongStore(ABC):
         return lease.is_held(self.clock())
 
     async def value(self, key: str, timeout_s: float) -> KeyValue | None:
-        """A key with its value and revisions, or None."""
+        """A key with its whole value and its revisions, or None."""
+        while (stored := await self._stored(key, timeout_s)) is not None:
+            item = await self.load(stored, timeout_s)
+            if item is not None:
+                return item
+        return None
+
+    async def load(self, item: KeyValue, timeout_s: float) -> KeyValue | None:
+        """Replace a reference by the value in its chunks. Returns None if they are gone because the key has changed.
+
+        A value that only looks like a reference, or whose chunks are damaged, is returned as it is stored.
+        """
+        reference = reference_in(item.value)
+        if reference is None:
+            return item
+        chunks = [await self._stored(key, timeout_s) for key in reference.chunk_keys(item.key)]
+        value = b"".join(chunk.value for chunk in chunks if chunk is not None)
+        if hashlib.sha256(value).digest() == reference.sha256:
+            return msgspec.structs.replace(item, value=value)
+        if await self._stored(item.key, timeout_s) != item:
+            return None
+        logger.error("the chunks of %r are missing or damaged: write the value again, or restore a backup", item.key)
+        return item
+
+    async def _stored(self, key: str, timeout_s: float) -> KeyValue | None:
         done = await self.read((Get(key),), timeout_s)
         (found,) = done.answers
         if isinstance(found, int):

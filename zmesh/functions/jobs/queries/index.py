@@ -15,7 +15,14 @@ from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.records import JOB_FORMAT, STATE_BY_TAG, JobRecord, describe_declined, read_record
+from zmesh.functions.jobs.records import (
+    JOB_FORMAT,
+    STATE_BY_TAG,
+    JobRecord,
+    backlog_bytes,
+    describe_declined,
+    read_record,
+)
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
@@ -269,7 +276,7 @@ class JobIndex:
         if not record.owner:
             return buckets
         if not record.has_ended:
-            self._backlog_bytes[record.owner] += sign << record.size_class
+            self._backlog_bytes[record.owner] += sign * backlog_bytes(record.backlog_class)
             if not self._backlog_bytes[record.owner]:
                 del self._backlog_bytes[record.owner]
         return *buckets, record.owner

@@ -14,9 +14,10 @@ import msgspec
 
 from zmesh.errors import InvalidArguments
 from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
-from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.signatures import Signature
 from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
+from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
 JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``FilledDefaults``
 SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
@@ -87,13 +88,19 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         elif _packed(value) is not None:  # else it is no data, but something like a client
             completed.append(name)
     if completed:
+        # Only the completed arguments are taken from ``whole``, so a large document need not be stored again.
+        stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
         with suppress(Mismatch, InvalidArguments, TypeError):
             # It leaves out a parameter that holds its own default object.
-            whole = signature.record_arguments(values | {name: copy(values[name]) for name in completed})
+            whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
             signature.restore_arguments(whole)
             completion.whole = whole
             completion.completed = completed
     return completion
+
+
+def _is_large_scalar(value: Any) -> bool:
+    return type(value) in (str, bytes) and len(value) > VALUE_BYTES
 
 
 def _untyped(value: object) -> bytes | None:

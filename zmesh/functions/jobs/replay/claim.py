@@ -21,10 +21,12 @@ from zmesh.functions.jobs.records import (
     write_open_record,
     write_record,
 )
+from zmesh.functions.jobs.replay.history import wrap_reference
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, StalledWrites
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.store import JobStore
+from zmesh.state.large_values import ChunkWriter
 from zmesh.state.protocol.kv_store import Delete, Get, Operation, Put, Txn, TxnDone
 
 T = TypeVar("T")
@@ -57,6 +59,7 @@ class Claim:
         self.is_cancelled = False
         self.store_error: NetworkError | None = None  # such as a refusal: it stops the worker, and not only the job
         self._store = store
+        self._writer = ChunkWriter(store.strong, wrap_reference)
         self._stalled_writes = stalled_writes
         self._lifecycle = lifecycle
         self._on_cancel: Callable[[], None] | None = on_cancel
@@ -182,6 +185,10 @@ class Claim:
     def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
 
+    async def discard_uploads(self) -> None:
+        """Delete the chunks of the large values that the attempt has begun to store, and has not finished."""
+        await self._writer.aclose()
+
     async def _settle(self, writes: tuple[Operation, ...], if_cancelled: Operation) -> TxnDone | None:
         while not self.is_settled:
             is_cancelled = self.is_cancelled
@@ -212,17 +219,16 @@ class Claim:
 
     async def _transact(self, txn: Txn) -> TxnDone:
         """Write, and retry until the store is available."""
-        strong = self._store.strong
         revision = self.revision
         try:
-            return await strong.transact(txn, STORE_TIMEOUT_S)
+            return await self._writer.transact(txn, STORE_TIMEOUT_S)
         except MinorityPartition as error:
             first_error = error
 
         async def write() -> TxnDone:
             # A fence that has moved fails anyway. Without its writes, the transaction also fits on a full disk.
             is_outdated = self.is_settled or self.revision != revision
-            return await strong.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
+            return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
         try:
             return await self._stalled_writes.retry_write(

@@ -14,7 +14,8 @@ import msgspec
 from zmesh.functions.jobs.replay.names import CallOrigin, Name
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupGroup, decode_wakeups
 from zmesh.functions.jobs.status import JobStep
-from zmesh.state.strong.access_check import JOB_STEP
+from zmesh.state.protocol.kv_store import Put
+from zmesh.state.strong.access_check import JOB_STEP, data_name
 
 JOB_EVENT: Final = "event "  # below a job's data: the entries that earlier versions do not know
 MAX_LABEL_CHARS: Final = 100  # of a name in an entry
@@ -110,6 +111,13 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
 encode_entry: Final = msgspec.msgpack.Encoder().encode
 decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
+
+
+def wrap_reference(write: Put, reference: bytes) -> bytes:
+    """What a worker stores in place of a large value. Any version can list a step without reading its chunks."""
+    if data_name(write.key).startswith((JOB_STEP, JOB_EVENT)):
+        return encode_entry((decode_entry(write.value).step, reference))
+    return reference
 
 
 def step_key(scope: str, alias: str) -> str:

@@ -25,11 +25,12 @@ from zmesh.functions.jobs.replay.history import (
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
+from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
 MAX_STEPS: Final = 10_000  # the results, answers and sleeps of one job; all are read when it resumes
-MAX_DATA_BYTES: Final = 64 * KIB * KIB  # of its whole history
+MAX_DATA_BYTES: Final = 256 * KIB * KIB  # of its whole history, which a worker holds in memory to replay it
 DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status and the timeline
 BATCH_BYTES: Final = 256 * KIB  # of a transaction, unless one value is larger
@@ -163,7 +164,7 @@ class JobJournal:
             self._entries.setdefault(entry.scope, {})[name] = entry
         if entry.needs_format_5:
             self._claim.require_format_5()
-        if entry.needs_format_6:
+        if entry.needs_format_6 or needs_chunks(value):
             self.require_format_6()
         record = self._claim.record
         if record.crashes and entry.outcome is not EntryOutcome.OPEN:

@@ -17,7 +17,6 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
 from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
-from zmesh.functions.jobs.records import checked_size
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
@@ -28,6 +27,7 @@ from zmesh.functions.thread_pool import SERVED
 from zmesh.functions.values.recording.contents import ContentsCheckpoint
 from zmesh.functions.values.wire import is_snapshot
 from zmesh.messaging.protocol.frames import encodable
+from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import KIB, Delete
 from zmesh.state.strong.access_check import JOB_ANSWER
 
@@ -36,7 +36,7 @@ OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # of a call that the mesh cannot mak
 CLOCK_CHECK_S: Final = 60.0  # a sleeping job reads the wall clock this often, since timers stop in a suspended laptop
 MAX_TEXT_CHARS: Final = 4096  # of a progress report or an error
 MAX_QUESTION_BYTES: Final = 64 * KIB
-MAX_RECORD_BYTES: Final = 160 * KIB  # of a status without its question and schema
+MAX_SCHEMA_BYTES: Final = 351 * KIB  # with the question; the status that holds both is one value of the store
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB  # a replay reads a larger result from the child again
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -247,7 +247,8 @@ class InputOperation(Work):
                 f"the question has {len(text):,} bytes, but can have at most {MAX_QUESTION_BYTES:,}: keep the details "
                 "in a file or a database, and refer to them"
             )
-        checked_size(_encode(question.schema) + text + bytes(MAX_RECORD_BYTES), "the schema of this question")
+        if len(_encode(question.schema)) + len(text) > MAX_SCHEMA_BYTES:
+            raise MessageTooLarge(f"the schema of this question exceeds {MAX_SCHEMA_BYTES:,} bytes: use a smaller type")
         self.title = question.text
         self.label = question.id or question.text
         if question.id is None:
@@ -415,7 +416,7 @@ class ChildOperation(Work):
         async with attempt.slot.waiting():
             with thread_waiting(scope):
                 result = await self._fetch(self._timeout_s)
-        is_kept = len(result) <= MAX_CHILD_RESULT_BYTES and attempt.journal.data_bytes < MAX_DATA_BYTES // 4
+        is_kept = len(result) <= MAX_CHILD_RESULT_BYTES and attempt.journal.data_bytes < MAX_DATA_BYTES // 16
         return result if is_kept else b"", result
 
     async def restore(self, data: bytes) -> bytes:

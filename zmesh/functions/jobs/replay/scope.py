@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import MessageTooLarge
-from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
@@ -38,6 +37,7 @@ from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
 from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
 from zmesh.messaging.protocol.frames import encodable
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 
 class Unstorable(Exception):

@@ -13,7 +13,7 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition
 from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
-from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, ReadResult, Txn, TxnDone
 
@@ -168,9 +168,9 @@ class ClaimRequest:
     async def read_data(self) -> Sequence[KeyValue]:
         """The arguments and the history of the claimed job. Usually the transaction has already returned them."""
         if self._data is not None and not self._data.more:
-            return self._data.items
+            return await load_all(self._strong, self._data.items)
         data, _ = await retry_until_available(self._strong.items, self._keys.data(self._queued), STORE_TIMEOUT_S)
-        return data
+        return await load_all(self._strong, data)
 
     async def holds_limits(self) -> bool:
         """Whether the worker is still registered as it was for the claim. If not, others may be using its limits."""

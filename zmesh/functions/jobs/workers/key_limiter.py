@@ -14,7 +14,7 @@ from zmesh.errors import InvalidArguments
 from zmesh.functions.encoding import Mismatch
 from zmesh.functions.jobs.records import JobRecord, page_at
 from zmesh.functions.jobs.replay.arguments import fix_arguments
-from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all, load_all
 from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.ready_queue import ReadyQueue
@@ -237,9 +237,10 @@ class KeyLimiter:
             page = page_at(done, index)
             if page.more and not page.items:  # the reply was full
                 return
+            items = await load_all(self._store.strong, page.items)
             if self._unread.get(job.job_id) is job:
                 del self._unread[job.job_id]
-                self._keys[job.job_id] = job.uid, self._key_of(page.items[0].value) if page.items else ""
+                self._keys[job.job_id] = job.uid, self._key_of(items[0].value) if items else ""
                 self._place(job)
 
     def _key_of(self, stored: bytes) -> str:

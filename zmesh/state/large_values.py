@@ -1,0 +1,149 @@
+"""Writes and deletes values that are too large for one key of a ``StrongStore``. ``StrongStore.load`` reads them.
+
+A write stores a *manifest*, then each chunk in a transaction of its own, and finally a reference under the value's key.
+Chunks never change, so the value appears atomically. They exist only while their manifest does, so ``collect_chunks``
+finds those without a reference, whoever has crashed or has deleted the key.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import ceil
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.model import message_sources
+from zmesh.errors import NetworkError
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.protocol.chunks import ChunkReference, manifests_of, needs_chunks, reference_in
+from zmesh.state.protocol.kv_store import VALUE_BYTES, Compare, CompareTarget, Delete, Get, Put, Relation, Txn, TxnDone
+from zmesh.state.strong.store import StrongStore, unexpected
+
+# An unfinished upload of this age counts as abandoned. If its writer is only slow, the writer starts again.
+ABANDONED_AFTER_S: Final = 900
+# Deleting an upload may delay an error or a cancellation by this long.
+DISCARD_TIMEOUT_S: Final = 1.0
+MANIFESTS_PER_READ: Final = 100
+# A manifest begins with the time of its upload. It has this version until the reference is stored.
+UNCOMMITTED: Final = 1
+TIME_BYTES: Final = 8
+
+
+@dataclass
+class _Upload:
+    write: Put
+    reference: ChunkReference
+    manifest: Put
+    stored_chunks: int = 0
+
+    @property
+    def exists(self) -> Compare:
+        return Compare(self.manifest.key, CompareTarget.VERSION, Relation.GREATER, 0)
+
+
+class ChunkWriter:
+    """Carries out transactions whose values may need chunks.
+
+    A transaction that is repeated, after an error or with other conditions, continues its uploads and sends no stored
+    chunk again. Call ``aclose`` when it will not be repeated.
+    """
+
+    def __init__(self, store: StrongStore, wrap: Callable[[Put, bytes], bytes]) -> None:
+        """``wrap(write, reference)`` returns what the key holds instead of the value. It ends with the reference."""
+        self._store = store
+        self._wrap = wrap
+        self._uploads: dict[Put, _Upload] = {}
+
+    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
+        """Like ``StrongStore.transact``. The timeout applies to each chunk."""
+        large = [write for write in txn.then if isinstance(write, Put) and needs_chunks(write.value)]
+        if not large:
+            return await self._store.transact(txn, timeout_s)
+        while True:
+            uploads = [self._uploads.get(write) or _new_upload(write) for write in large]
+            manifests = tuple(upload.manifest for upload in uploads if upload.write not in self._uploads)
+            if manifests:
+                # The conditions are checked here too, so that a duplicate or a former owner sends no data.
+                done = await self._store.transact(replace(txn, then=manifests), timeout_s)
+                if not done.succeeded:
+                    return done
+                self._uploads.update(zip(large, uploads, strict=True))
+            for upload in uploads:
+                await self._send_chunks(upload, timeout_s)
+            done = await self._store.transact(self._with_references(txn, uploads), timeout_s)
+            for upload in uploads:
+                if done.succeeded or await self._store.value(upload.manifest.key, timeout_s) is None:
+                    self._uploads.pop(upload.write, None)
+            if done.succeeded:
+                return replace(done, answers=done.answers[: len(txn.then)])
+            # Unless an upload was collected as abandoned, a condition of the caller has failed.
+            if all(write in self._uploads for write in large):
+                return done
+
+    async def _send_chunks(self, upload: _Upload, timeout_s: float) -> None:
+        keys = upload.reference.chunk_keys(upload.write.key)
+        for number in range(upload.stored_chunks, len(keys)):
+            chunk = Put(keys[number], upload.write.value[number * VALUE_BYTES : (number + 1) * VALUE_BYTES])
+            if not (await self._store.transact(Txn((upload.exists,), (chunk,)), timeout_s)).succeeded:
+                return
+            upload.stored_chunks = number + 1
+
+    def _with_references(self, txn: Txn, uploads: list[_Upload]) -> Txn:
+        """The final transaction. It writes the manifests again, so that a concurrent deletion of them fails."""
+        operations = list(txn.then)
+        for upload in uploads:
+            value = self._wrap(upload.write, upload.reference.encode())
+            operations[txn.then.index(upload.write)] = replace(upload.write, value=value)
+            operations.append(upload.manifest)
+        return Txn((*txn.compares, *(upload.exists for upload in uploads)), tuple(operations), txn.else_)
+
+    async def aclose(self) -> None:
+        """Delete the uploads whose transaction has not succeeded, or leave them to ``collect_chunks``."""
+        while self._uploads:
+            write, upload = self._uploads.popitem()
+            with suppress(NetworkError):
+                await self._store.transact(_deletion(write.key, upload.reference, UNCOMMITTED), DISCARD_TIMEOUT_S)
+
+
+def _new_upload(write: Put) -> _Upload:
+    wall_ms, new_id = message_sources.get()
+    upload_id = hashlib.sha256(new_id().encode()).digest()[:8]
+    reference = ChunkReference(upload_id, ceil(len(write.value) / VALUE_BYTES), hashlib.sha256(write.value).digest())
+    manifest = Put(reference.manifest_key(write.key), wall_ms().to_bytes(TIME_BYTES) + reference.encode())
+    return _Upload(write, reference, manifest)
+
+
+def _deletion(key: str, reference: ChunkReference, manifest_version: int) -> Txn:
+    manifest_key = reference.manifest_key(key)
+    is_unchanged = Compare(manifest_key, CompareTarget.VERSION, Relation.EQUAL, manifest_version)
+    return Txn((is_unchanged,), tuple(map(Delete, (manifest_key, *reference.chunk_keys(key)))))
+
+
+async def collect_chunks(store: StrongStore, prefix: str) -> set[str]:
+    """Delete the unused chunks of the keys with a prefix, without reading any. Returns the keys that still have some.
+
+    Any number of nodes may do this at any time. Raises the store's errors.
+    """
+    wall_ms, _ = message_sources.get()
+    root = manifests_of(prefix)
+    manifests, _ = await store.items(root, TIMEOUT_S)
+    remaining = set()
+    for first in range(0, len(manifests), MANIFESTS_PER_READ):
+        batch = manifests[first : first + MANIFESTS_PER_READ]
+        keys = [(prefix + manifest.key.removeprefix(root)).rsplit(" ", 1)[0] for manifest in batch]
+        done = await store.read(tuple(map(Get, keys)), TIMEOUT_S)
+        for key, manifest, page in zip(keys, batch, done.answers, strict=True):
+            if isinstance(page, int):
+                raise unexpected(done)
+            reference = reference_in(manifest.value)
+            age_s = (wall_ms() - int.from_bytes(manifest.value[:TIME_BYTES])) / 1000
+            is_uploading = manifest.version == UNCOMMITTED and age_s < ABANDONED_AFTER_S
+            if is_uploading or page.more or any(reference_in(item.value) == reference for item in page.items):
+                remaining.add(key)
+            elif reference is not None:
+                await store.transact(_deletion(key, reference, manifest.version), TIMEOUT_S)
+    return remaining

@@ -1,0 +1,80 @@
+"""The keys and the reference of a value that is too large for one key of the store (docs/spec/11-strong-store.md).
+
+All these keys are below ``JOBS``, also those of an actor's state. Voters of earlier versions apply the access policy
+there, whereas they would let any node read a reserved prefix that they do not know.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from zmesh.errors import MessageTooLarge
+from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
+
+JOBS: Final = "~job/"  # followed by the name of a function and a slash
+CHUNKS: Final = "chunk/"
+STATE_CHUNKS: Final = f"{JOBS}~state/"
+# A value of 16 MiB fits together with its encoding, and with small arguments or fields beside it.
+MAX_VALUE_BYTES: Final = 16 * KIB * KIB + 64 * KIB
+# One transaction deletes all chunks of a value. The JSON of a job's result may need this many.
+MAX_CHUNKS: Final = 100
+# The first byte is invalid in MessagePack, JSON and UTF-8, so an earlier version fails to decode a reference.
+_MARK: Final = b"\xc1this large value needs zmesh 0.6 or later"
+_FIELDS: Final = struct.Struct("8sB32s")
+
+
+class ChunkReference(NamedTuple):
+    """Names the chunks of one write. It is stored at the end of the key that the value belongs to."""
+
+    upload_id: bytes
+    chunks: int
+    sha256: bytes
+
+    def encode(self) -> bytes:
+        return _MARK + _FIELDS.pack(*self)
+
+    def chunk_keys(self, key: str) -> list[str]:
+        name, _, rest = key.removeprefix(JOBS).partition("/")
+        root, path = (f"{JOBS}{name}/", rest) if key.startswith(JOBS) else (STATE_CHUNKS, key)
+        return [f"{root}{CHUNKS}{number}/{path} {self.upload_id.hex()}" for number in range(self.chunks)]
+
+    def manifest_key(self, key: str) -> str:
+        return f"{manifests_of(key)} {self.upload_id.hex()}"
+
+
+def reference_in(value: bytes) -> ChunkReference | None:
+    """The reference with which a stored value ends, or None for an ordinary value."""
+    if not value.endswith(_MARK, 0, -_FIELDS.size):
+        return None
+    reference = ChunkReference(*_FIELDS.unpack(value[-_FIELDS.size :]))
+    return reference if reference.chunks <= MAX_CHUNKS else None
+
+
+def manifests_of(prefix: str) -> str:
+    """The prefix of the manifests of all keys with a prefix, which includes the name of a function or an actor."""
+    name, _, rest = prefix.removeprefix(JOBS).partition("/")
+    return f"{JOBS}{name}/{CHUNKS}manifest/{rest}" if prefix.startswith(JOBS) else f"{JOBS}{name}/state/{rest}"
+
+
+def owner_of(key: str) -> str:
+    """The key that a chunk, or a manifest of a job, belongs to. For any other key, this is ""."""
+    name, _, rest = key.removeprefix(JOBS).partition("/")
+    if not (key.startswith(JOBS) and rest.startswith(CHUNKS)):
+        return ""
+    path = rest.removeprefix(CHUNKS).partition("/")[2].rpartition(" ")[0]
+    return path if key.startswith(STATE_CHUNKS) else f"{JOBS}{name}/{path}"
+
+
+def needs_chunks(value: bytes) -> bool:
+    return len(value) > VALUE_BYTES
+
+
+def checked_size(data: bytes, what: str) -> bytes:
+    """Return an encoded value of a job or a keyed agent. Raises ``MessageTooLarge``."""
+    if len(data) > MAX_VALUE_BYTES:
+        raise MessageTooLarge(
+            f"{what}: {len(data):,} bytes, but the limit for one value is 16 MiB: split the data, or keep it in an "
+            "object store or a database, and pass a reference to it"
+        )
+    return data
