@@ -28,6 +28,7 @@ from zmesh.gateway.mcp.jsonrpc import LISTEN as LISTEN_METHOD
 from zmesh.gateway.mcp.jsonrpc import Message, Notify, RpcError, changes, read, respond
 from zmesh.tools.framework.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.framework.options import (
+    SWITCH,
     Argument,
     ClientSettings,
     Parser,
@@ -69,6 +70,7 @@ ARGUMENTS: Final = (
         parse_patterns,
         options={"action": "append", "default": []},
     ),
+    Argument("--no-builtin-tools", "offer only the tools of --functions", options=SWITCH),
 )
 
 
@@ -78,14 +80,25 @@ SHUTDOWN_GRACE_S: Final = 5.0  # after joining, for requests that are still open
 
 
 @disk_command("mcp", HELP, *ARGUMENTS)
-def mcp(settings: ClientSettings, own_name: str, groups: Sequence[str], functions: Sequence[list[str]]) -> list[Report]:
+def mcp(
+    settings: ClientSettings,
+    own_name: str,
+    groups: Sequence[str],
+    functions: Sequence[list[str]],
+    no_builtin_tools: bool,
+) -> list[Report]:
     """Serve the assistant until it ends."""
+    if no_builtin_tools and not functions:
+        raise UsageError("--no-builtin-tools would leave no tools: choose some with --functions NAME,...")
+    if no_builtin_tools and groups:
+        raise UsageError("--group needs the built-in tool 'read': remove either --group or --no-builtin-tools")
     level = settings.log_level.upper()
     handler = logging.StreamHandler()  # on standard error, because standard output carries the protocol
     handler.setLevel(level)  # the root logger's level does not limit libraries that set their own, such as zeroconf
     logging.basicConfig(level=level, handlers=[handler])
     with stop_on_signals() as stop:
-        asyncio.run(_until_stopped(partial(_serve, settings, own_name, groups, [*chain(*functions)]), stop))
+        serve = partial(_serve, settings, own_name, groups, [*chain(*functions)], not no_builtin_tools)
+        asyncio.run(_until_stopped(serve, stop))
     if stop.is_set:
         raise KeyboardInterrupt
     return []
@@ -107,6 +120,7 @@ def _main(argv: Sequence[str]) -> int:
         parsed.own_name,
         parsed.groups,
         parsed.functions,
+        parsed.no_builtin_tools,
     )
     return ExitCode.OK
 
@@ -116,8 +130,10 @@ async def _until_stopped(serve: Callable[[], Coroutine[object, object, None]], s
     await stop.unless_set(serve())
 
 
-async def _serve(settings: ClientSettings, name: str, groups: Sequence[str], functions: Sequence[str]) -> None:
-    assistant = Assistant(name)
+async def _serve(
+    settings: ClientSettings, name: str, groups: Sequence[str], functions: Sequence[str], has_builtin_tools: bool
+) -> None:
+    assistant = Assistant(name, has_builtin_tools=has_builtin_tools)
     serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
     try:
         config = await asyncio.to_thread(_config, settings, name)

@@ -357,3 +357,51 @@ def test_the_protocol_s_own_client_calls_a_function_of_another_process(machines:
             assert (await client.call_tool("label", {"name": "yes"})).structured_content["name"] == "yes"
 
     asyncio.run(steps())
+
+
+@pytest.mark.slow
+def test_without_builtin_tools_only_the_chosen_functions_are_offered(tmp_path: Path) -> None:
+    mcp = pytest.importorskip("mcp")
+    program, *arguments = command("zmesh", "mcp", "--functions", "read,report", "--no-builtin-tools")
+
+    @zmesh.function(durable=True)
+    async def report() -> str:
+        return "written"
+
+    async def steps() -> None:
+        server = mcp.StdioServerParameters(command=program, args=arguments, env=environment(tmp_path))
+        async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config_of(tmp_path, node_id="desk")) as shop:
+            await shop.serve(label)
+            sender = await shop.serve(label, name="read")
+            async with mcp.Client(server) as client:
+                assert client.instructions is None
+                assert [tool.name for tool in (await client.list_tools()).tools] == ["read"]
+                assert (await client.call_tool("read", {"name": "yes"})).structured_content["name"] == "yes"
+                with pytest.raises(mcp.MCPError, match="unknown tool 'call'"):
+                    await client.call_tool("call", {"name": "label", "arguments": {"name": "no"}})
+
+                async with client.listen(tools_list_changed=True) as changes:
+                    await client.list_tools()
+                    await shop.serve(report)
+                    await anext(changes)
+                assert [tool.name for tool in (await client.list_tools()).tools] == ["read", "report", "job"]
+                job_id = (await client.call_tool("report", {})).structured_content["job"]
+                assert "written" in (await client.call_tool("job", {"job": job_id, "wait_s": 60})).content[0].text
+
+                (assistant,) = [agent for agent in shop.registry.agents() if agent.metadata.get("kind") == "assistant"]
+                assert not assistant.capabilities
+                with pytest.raises(zmesh.HandlerFailed, match="reads no messages"):
+                    await sender.request(assistant.agent_id, b"hello")
+
+    asyncio.run(steps())
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"), [([], b"choose some with --functions"), (["--functions=a", "--group=b"], b"remove either")]
+)
+def test_no_builtin_tools_needs_functions_and_excludes_groups(
+    tmp_path: Path, options: list[str], remedy: bytes
+) -> None:
+    ended = run_here("zmesh", "mcp", "--no-builtin-tools", *options, home=tmp_path)
+    assert ended.returncode == 2
+    assert remedy in ended.stderr

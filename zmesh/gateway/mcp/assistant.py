@@ -327,8 +327,10 @@ class Assistant:
     before the mesh is joined, so that it can list its tools at once. Calls of tools wait for ``register`` or ``fail``.
     """
 
-    def __init__(self, name: str) -> None:
-        """``name`` is the capability by which others find it."""
+    def __init__(self, name: str, *, has_builtin_tools: bool = True) -> None:
+        """``name`` is the capability by which others find it, if it has the built-in tools to read their messages."""
+        self.has_builtin_tools = has_builtin_tools
+        self._tools = list(TOOLS) if has_builtin_tools else ["job"]
         self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
@@ -343,11 +345,15 @@ class Assistant:
             return own
         await self.wait_until_registered()
         found = {} if self._agent.exception() else await self._function_tools(functions)  # each tool reports the error
+        if not self.has_builtin_tools:
+            # There is no tool that could report a failure to join the mesh.
+            self._agent.result()
+            own = [_described("job", *TOOLS["job"])] if any(info.durable for info in found.values()) else []
         return [*itertools.starmap(described_tool, found.items()), *own]
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
         self._rights.check_valid()
-        found = as_tools(await functions_for(self._rights), functions, TOOLS)
+        found = as_tools(await functions_for(self._rights), functions, self._tools)
         self._renamed = {name: info.name for name, info in found.items() if name != info.name}
         return found
 
@@ -359,14 +365,14 @@ class Assistant:
         await node_of(self._rights.network).initial_sync.wait_for_reload(Capability(name))
         if name and self._rights.may("ask", name) and function_at(self._rights.network, Capability(name)):
             with contextlib.suppress(UnknownFunction):
-                found = as_tools([await function_named(self._rights, name)], call.functions, TOOLS)
+                found = as_tools([await function_named(self._rights, name)], call.functions, self._tools)
                 if call.name in found:
                     return found
         return await self._function_tools(call.functions)
 
     async def run(self, call: ToolRequest) -> ToolResult:
         """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
-        if call.name not in TOOLS:
+        if call.name not in self._tools:
             return await self._run_function(call)
         _, run = TOOLS[call.name]
         arguments = _checked(call.name, run, call.arguments)
@@ -396,7 +402,7 @@ class Assistant:
                     )
                     content = structured(info, result)
                     return self._with_notices(ToolResult([as_text(content)], content))
-        known = ", ".join([*list(found)[:MAX_LISTED], *TOOLS])
+        known = ", ".join([*list(found)[:MAX_LISTED], *self._tools])
         raise RpcError(INVALID_PARAMS, f"unknown tool {call.name!r:.80}; available: {known}")
 
     def _with_notices(self, result: ToolResult) -> ToolResult:
@@ -441,7 +447,7 @@ class Assistant:
         """
         rights = rights or ClientRights(network, Frontend.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
-        capabilities = [self._name] if rights.may(OFFER, self._name) else []
+        capabilities = [self._name] if self.has_builtin_tools and rights.may(OFFER, self._name) else []
         metadata = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
         agent = await network.register_agent(agent_id, capabilities, self._take, metadata, overflow=Overflow.FAIL)
@@ -451,7 +457,7 @@ class Assistant:
         self._registered = rights, subscriptions
         if capabilities:
             rights.decide(OFFER, self._name)  # an observed policy counts it
-        else:
+        elif self.has_builtin_tools:
             subscriptions.offer_when_allowed(self._name)
         agent.on_missed(self.inbox.miss)
         if self._agent.done():  # an earlier attempt has failed
@@ -460,6 +466,10 @@ class Assistant:
         return agent
 
     def _take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+        if not self.has_builtin_tools:
+            if message.to_agent is not None:
+                raise HandledElsewhere("this assistant only calls functions, and reads no messages")
+            return None
         if self._subscriptions.may_receive(message.group):
             return self.inbox.take(message)
         if message.to_agent is not None:

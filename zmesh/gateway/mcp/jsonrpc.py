@@ -95,6 +95,7 @@ class Toolbox(Protocol):
     """The tools of an assistant."""
 
     tasks: Tasks
+    has_builtin_tools: bool
 
     async def described(self, functions: Sequence[str]) -> Sequence[dict[str, object]]:
         """The tools, with the functions that match, in the format of ``tools/list``. Raises ``NetworkError``."""
@@ -262,7 +263,7 @@ async def _result(
     tools = {"tools": {"listChanged": True} if functions else {}}
     features = {
         "capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}),
-        "instructions": INSTRUCTIONS,
+        **({"instructions": INSTRUCTIONS} if toolbox.has_builtin_tools else {}),
     }
     caching = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
