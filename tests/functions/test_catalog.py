@@ -275,3 +275,27 @@ async def test_one_durable_worker_gets_half_a_second_to_check_a_job(mesh):
     assert await took_s(a.remote("posed").spawn(a=1)) == pytest.approx(0.5, abs=0.05)
     payloads = [payload for _, _, payload in plain.requests + durable.requests]
     assert payloads == [b"?", b"?", b"?" + zmesh.pack({}), b"?" + zmesh.pack({"a": 1})]
+
+
+@simulated
+async def test_a_list_waits_for_the_functions_of_a_node_that_has_just_started(mesh):
+    a = await mesh.node("a")
+    await a.serve(add)
+    await asyncio.sleep(SETTLED_S)
+    b = await mesh.node("b")
+    await a.registry.wait_for_nodes(2)
+    listing = asyncio.create_task(a.functions())
+    await asyncio.sleep(0.5)
+    await b.serve(add, name="late")
+    assert await took_s(listing) < 0.2
+    assert [info.name for info in listing.result()] == ["add", "late"]
+
+
+@simulated
+async def test_a_node_without_functions_delays_lists_only_while_it_is_young(mesh):
+    a = await mesh.node("a")
+    await mesh.node("b")
+    await a.registry.wait_for_nodes(2)
+    await asyncio.sleep(1.0)
+    assert 0.0 < await took_s(a.functions()) <= 0.75
+    assert await took_s(a.functions()) == 0.0

@@ -23,7 +23,7 @@ from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.request_queue import NodeSession, result_of
 from zmesh.client.sender import BlockingSender, run_blocking, shorten
 from zmesh.errors import NotJoined, UsageError
-from zmesh.functions.callee import CallOptions, OnProgress
+from zmesh.functions.callee import CallOptions, OnProgress, Target
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
@@ -89,6 +89,10 @@ class BlockingClient:
     def remote(
         self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]
     ) -> BlockingNamedRemote: ...
+    @overload
+    def remote(
+        self, function: FunctionInfo, /, *, key: str | None = None, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[..., Any]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
@@ -196,12 +200,13 @@ class BlockingClient:
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> BlockingRemote[P, R]: ...
-    def remote(
-        self, function: Callable[..., Any] | str, /, *, key: str | None = None, **options: Unpack[CallOptions]
-    ) -> object:
+    def remote(self, function: Target, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> object:
         """A function of the mesh, to call like the function itself: ``mesh.remote(summarize)(text)``.
 
         For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
+
+        A remote has the function's name, docstring and signature, so an agent framework can use it as a tool. With an
+        item of ``functions()`` in place of ``function``, it takes and returns the JSON values of that item's schemas.
 
         With a name in place of ``function``, results are plain values. ``CallOptions`` lists the options. Nothing is
         sent before the first call, so a remote can be created at the top of a module.

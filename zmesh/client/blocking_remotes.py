@@ -12,8 +12,9 @@ from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
 from zmesh.client.sender import BlockingSender, iterate_blocking, run_blocking, shorten
 from zmesh.client.stub import Stub
 from zmesh.errors import HandlerFailed, InvalidArguments, UnknownFunction, UsageError
-from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
+from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, Target
 from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.status import JobAttempt, JobStatus, JobStep, checked_id
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
@@ -26,12 +27,11 @@ R = TypeVar("R")
 SLOW_ROW_S: Final = 0.01  # after an iterable has taken this long, ``map`` yields all that is ready before it asks again
 
 
-class BaseBlockingRemote:
+class BaseBlockingRemote(FunctionProxy):
     """What all blocking remotes do. Any thread may use one, and it can be pickled if its function and options can."""
 
-    def __init__(
-        self, client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, stub: Stub
-    ) -> None:
+    def __init__(self, client: SessionSource, target: Target, options: CallOptions, stub: Stub) -> None:
+        super().__init__(stub.callee, is_async=False)
         self.name = stub.name
         """The name of the function."""
         self._client = client
@@ -369,11 +369,11 @@ class BlockingNamedRemote(BlockingRemote[..., Any]):
 
 
 def blocking_remote_for(
-    client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, key: str | None = None
+    client: SessionSource, target: Target, options: CallOptions, key: str | None = None
 ) -> BaseBlockingRemote:
     """See ``BlockingClient.remote``."""
     stub = Stub(Callee.of(target, key), options)
-    if stub.callee.signature is None:
+    if isinstance(target, str):
         return BlockingNamedRemote(client, target, options, stub)
     if stub.callee.is_stream:
         return BlockingRemoteStream(client, target, options, stub)

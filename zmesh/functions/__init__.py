@@ -19,6 +19,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``signatures``: encodes and validates the arguments and the result of one function.
 - ``encoding``: reads and writes the values of one type, as MessagePack or JSON.
 - ``schemas``: the JSON schemas of those types.
+- ``introspection/``: what agent frameworks and language models learn about a function.
 - ``values/``: resolved types, and how values are validated and encoded along them.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
 - ``node_interface``: the parts of a node that this package uses.

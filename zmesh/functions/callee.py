@@ -8,15 +8,18 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypedDict
 from weakref import WeakKeyDictionary
 
+import msgspec
+
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.base.public import exported_from
-from zmesh.errors import InvalidArguments, UsageError
+from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
-from zmesh.functions.encoding import read_untyped
+from zmesh.functions.encoding import UNREADABLE, read_untyped, write
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
 from zmesh.functions.values.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
@@ -25,6 +28,7 @@ from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 
 OnProgress = Callable[[Progress], object]
+Target = Callable[..., Any] | FunctionInfo | str
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 
@@ -82,14 +86,17 @@ class Callee(NamedTuple):
     is_stream: bool = False
     read: Callable[[bytes], Any] = read_untyped  # decodes a result, or an item
     key: str | None = None  # Each call of an actor's method gets this as its argument ``key``.
+    info: FunctionInfo | None = None  # A function that is given by its description takes and returns JSON values.
 
     @classmethod
-    def of(cls, target: Callable[..., Any] | str, key: str | None = None) -> Callee:
+    def of(cls, target: Target, key: str | None = None) -> Callee:
         """Raises ``UsageError``."""
         if not isinstance(key, str | None):
             raise UsageError(f"key={key!r:.100} must be a string")
         if isinstance(target, str) and target:
             return cls(str(target), key=key)
+        if isinstance(target, FunctionInfo):
+            return cls(target.name, read=partial(_read_json, target), key=key, info=target)
         if not callable(target) or isinstance(target, type):
             hint = f": pass one of its methods, as in {target.__name__}.METHOD" if isinstance(target, type) else ""
             raise UsageError(f"remote() takes a function or its name, not {target!r:.100}{hint}")
@@ -101,6 +108,11 @@ class Callee(NamedTuple):
                 "@zmesh.actor on its class, and @zmesh.function on each method"
             )
         return cls(signature.name, signature, marks, signature.is_stream, signature.read_result, key)
+
+    @property
+    def read_job_result(self) -> Callable[[bytes], Any]:
+        """A job stores its result as MessagePack, whatever the encoding of its arguments."""
+        return self.read if self.info is None else read_untyped
 
     def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Whether only the function's description can tell if the classes of these arguments must be named."""
@@ -124,6 +136,8 @@ class Callee(NamedTuple):
                     f"{self.name}: expected exactly one value for each of the parameters ({', '.join(names)}), but "
                     f"got {got}"
                 )
+            if self.info is not None:
+                return pack_named(self.name, _without_defaults(self.info, named), partial(write, as_json=True))
             if info is not None and info.arguments.get(NAMES_CLASSES):
                 return pack_named(self.name, named, write_with_class_names)
             for name, schema in info.arguments.get("properties", {}).items() if info is not None else ():
@@ -133,6 +147,24 @@ class Callee(NamedTuple):
         except InvalidArguments as error:
             error.is_of_call = True
             raise
+
+
+def _without_defaults(info: FunctionInfo, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Frameworks pass the defaults of a schema, or None if it shows none. Only the worker has the real defaults."""
+    defaults = {
+        name: schema.get("default")
+        for name, schema in info.arguments.get("properties", {}).items()
+        if isinstance(schema, dict) and name not in info.arguments.get("required", ())
+    }
+    return {name: value for name, value in arguments.items() if name not in defaults or value is not defaults[name]}
+
+
+def _read_json(info: FunctionInfo, reply: bytes) -> Any:
+    """The reply to a call in JSON. That of a generator has one item per line."""
+    try:
+        return msgspec.json.Decoder().decode_lines(reply) if info.stream else msgspec.json.decode(reply)
+    except UNREADABLE as error:
+        raise HandlerFailed("TypeError", f"the reply of {info.name} is not valid JSON: {error}") from None
 
 
 def _signature_of(function: Any, name: str | None) -> Signature:

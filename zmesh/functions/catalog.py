@@ -162,6 +162,27 @@ class Catalog:
                         lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), ""
                     )
 
+    async def discover_all(self, timeout_s: float) -> None:
+        """Wait for the functions that a call would wait for, so that a list does not lack them.
+
+        Slow nodes get ``timeout_s``, but only while no function is known: a frozen node must not delay every list.
+        """
+        clock = self._runtime.clock
+        deadline = clock() + timeout_s
+        await self._initial_sync.wait_until_complete()
+        while clock() < deadline and not self.workers() and self._initial_sync.undiscovered():
+            await self._registry.table.wait_at_most(lambda: bool(self.workers()), POLL_INTERVAL_S, "")
+        deadline = clock() + YOUNG_S
+        while clock() < deadline and not self._have_young_nodes_announced():
+            await self._registry.table.wait_at_most(self._have_young_nodes_announced, POLL_INTERVAL_S, "")
+
+    def _have_young_nodes_announced(self) -> bool:
+        """Whether each node that has only just started serves a function. A worker announces all of them at once."""
+        now_ms = self._runtime.wall_ms()
+        peers = [node for node in self._registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
+        young = {node.node_id for node in peers if abs(now_ms - node.incarnation) < 1000 * YOUNG_S}
+        return not young or young <= {worker.node_id for worker in self.workers()}
+
     async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0) -> bool:
         """Wait until a responsive node serves the function, or it is known that none does. Returns which it is.
 

@@ -1,7 +1,7 @@
 """Remotes: the objects through which ``AgentNetwork`` and ``AsyncClient`` call a function of the mesh.
 
 A remote encodes the arguments, and passes them to its ``CallBackend``. ``Remote`` and ``RemoteStream`` know the
-function's signature; ``NamedRemote`` knows only its name.
+function's signature or its description; ``NamedRemote`` knows only its name.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from zmesh.functions.callee import MAP_AHEAD, Callee
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import Classes
+from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.handle import Job, JobBackend
 from zmesh.functions.jobs.status import checked_id
 from zmesh.functions.signatures import FunctionInfo
@@ -75,10 +76,11 @@ class CallBackend(Protocol):
         """How much longer a job may wait for a worker. Only a timeout that the user has set limits that."""
 
 
-class BaseRemote(RemoteFunction):
+class BaseRemote(FunctionProxy, RemoteFunction):
     """The implementation of all remotes."""
 
     def __init__(self, backend: CallBackend) -> None:
+        super().__init__(backend.callee, is_async=not backend.callee.is_stream)
         self.name = backend.callee.name
         """The name of the function."""
         self._backend = backend
@@ -152,7 +154,8 @@ class BaseRemote(RemoteFunction):
         return self._job_handle(job_id, is_new=is_new)
 
     def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
-        return Job(self._backend.job, self.name, job_id, self._callee.read, self._callee.marks.raises, is_new=is_new)
+        callee = self._callee
+        return Job(self._backend.job, self.name, job_id, callee.read_job_result, callee.marks.raises, is_new=is_new)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -267,7 +270,7 @@ class NamedCall(Coroutine[Any, Any, Any]):
 
 def remote_for(backend: CallBackend) -> BaseRemote:
     """See ``AgentNetwork.remote``."""
-    if backend.callee.signature is None:
+    if backend.callee.signature is None and backend.callee.info is None:
         return NamedRemote(backend)
     return RemoteStream(backend) if backend.callee.is_stream else Remote(backend)
 

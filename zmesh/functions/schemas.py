@@ -20,6 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.functions.encoding import Reader, Writer
+from zmesh.functions.introspection.docstrings import parameter_descriptions
 from zmesh.functions.values import graph
 from zmesh.functions.values.constraints import Constraint
 from zmesh.functions.values.declared import as_in_schema, has_own_serializer
@@ -71,12 +72,16 @@ def schema_of(kind: Type, *, is_result: bool = False) -> Schema:
     return builder.finished(builder.schema(kind))
 
 
-def arguments_schema(reader: Reader, defaults: dict[str, Any]) -> Schema:
+def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -> Schema:
     """The schema of a function's arguments. ``defaults`` has the default of each parameter that has one."""
     builder = _Builder(is_result=False)
     fields: list[RecordField] = reader.type.fields  # type: ignore[attr-defined]  # arguments are a Struct
     properties = {field.name: builder.schema(field.type) for field in fields}
+    descriptions = parameter_descriptions(docstring)
     for field in fields:
+        has_own_description = isinstance(field.type, Constrained) and "description" in field.type.notes
+        if field.name in descriptions and not has_own_description:
+            properties[field.name]["description"] = descriptions[field.name]
         if field.name in defaults:
             with suppress(Mismatch, RecursionError):  # only a default that a caller could send
                 decoded = Decoded(write(as_in_schema(field.type, defaults[field.name]), as_json=True), is_json=True)

@@ -116,6 +116,7 @@ class Signature:
         self._write_arguments = self._arguments_writer.quickly
 
         result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
+        self._returns = result
         stream = _without_metadata(result)
         returns = typing.get_origin(stream) or stream
         yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
@@ -156,6 +157,16 @@ class Signature:
         return list(dict.fromkeys(field.name for field in fields))
 
     # -- the caller's side ---------------------------------------------------------------------------------------------
+
+    @cached_property
+    def for_callers(self) -> inspect.Signature:
+        """The signature without the context, and with evaluated annotations."""
+        parameters = [each.replace(annotation=self.hints[each.name]) for each in self.parameters]
+        # With ``n: int = pydantic.Field()``, a required parameter may follow an optional one.
+        with suppress(ValueError):
+            return inspect.Signature(parameters, return_annotation=self._returns)
+        by_keyword = [each.replace(kind=each.KEYWORD_ONLY) for each in parameters]
+        return inspect.Signature(by_keyword, return_annotation=self._returns)
 
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
@@ -277,7 +288,7 @@ class Signature:
     def describe(self) -> FunctionInfo:
         from zmesh.functions import schemas  # callers do not need it
 
-        arguments = schemas.arguments_schema(self._arguments, self._defaults)
+        arguments = schemas.arguments_schema(self._arguments, self._defaults, self.text)
         result = schemas.schema_of(self.result.type, is_result=True)
         info = FunctionInfo(
             name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
+from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
@@ -118,6 +119,11 @@ class Step:
             self.is_plain = False
             self._reader = reader_of(Any) if work._signature is None else work._signature.result
             self._parameters = _parameters_of_remote(work._signature)
+        elif isinstance(work, FunctionProxy):
+            # Stored histories identify a blocking remote by its class, and its arguments as they were passed.
+            self.name = type(work).__name__
+            self.label = qualified_name(type(work))
+            _, self._reader, self.is_plain, self._parameters = _inspect(work.__call__, self.name)
         else:
             self.name = getattr(work, "__name__", type(work).__name__)
             if self.name == "<lambda>" and step_id is None:

@@ -265,13 +265,14 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
 
+        The list waits for discovery, and for up to 1.5 s for a node that has just started and serves nothing yet.
         A function is left out while none of its workers describes it within a second. If workers serve different
         versions, the description is the one that most of them have, and of equals the oldest. A client that asks for a
         ``name`` waits for nodes that are running but slow, and raises ``RequestTimeout`` after ``request_timeout_s``.
         """
         peers = self._node_on_loop.initial_sync
         if not name:
-            await peers.wait_until_complete()
+            await self._functions.catalog.discover_all(self.config.request_timeout_s if self.config.client else 0.0)
         elif self.config.client and not self.registry.is_offered(name):
             await self._functions.catalog.discover(name, self.config.request_timeout_s)
         else:

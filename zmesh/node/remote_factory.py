@@ -6,8 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
-from zmesh.functions.callee import Callee, CallOptions
+from zmesh.functions.callee import Callee, CallOptions, Target
 from zmesh.functions.remote import BaseRemote, NamedRemote, Remote, RemoteStream
+from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 P = ParamSpec("P")
@@ -21,6 +22,10 @@ class RemoteFactory(ABC):
     # A first parameter that accepts anything would pass for a Context, so it comes first.
     @overload
     def remote(self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    @overload
+    def remote(
+        self, function: FunctionInfo, /, *, key: str | None = None, **options: Unpack[CallOptions]
+    ) -> Remote[..., Any]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
@@ -128,12 +133,13 @@ class RemoteFactory(ABC):
     ) -> Remote[P, R]: ...
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
-    def remote(
-        self, function: Callable[..., Any] | str, /, *, key: str | None = None, **options: Unpack[CallOptions]
-    ) -> object:
+    def remote(self, function: Target, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> object:
         """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
 
         For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
+
+        A remote has the function's name, docstring and signature, so an agent framework can use it as a tool. With an
+        item of ``functions()`` in place of ``function``, it takes and returns the JSON values of that item's schemas.
 
         Only the signature of ``function`` is used, so you can pass a stub. With a name, results are plain values.
         ``CallOptions`` lists the options. Nothing is sent before the first call, so a remote can be created at the top

@@ -121,7 +121,7 @@ class AttachedJobs:
 
 
 def attached_job(sender: RequestSender, callee: Callee, job_id: str) -> Job[Any]:
-    return Job(partial(AttachedJob, sender), callee.name, job_id, callee.read, callee.marks.raises)
+    return Job(partial(AttachedJob, sender), callee.name, job_id, callee.read_job_result, callee.marks.raises)
 
 
 def attached_jobs(sender: RequestSender) -> Jobs:

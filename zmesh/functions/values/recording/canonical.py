@@ -115,7 +115,8 @@ def _name_of(value: Any) -> tuple[Any, ...] | None:
         return "partial", value.func, value.args, value.keywords
     if typing.get_origin(value) is not None:
         return "generic", typing.get_origin(value), typing.get_args(value)
-    if isinstance(value, type) or inspect.isroutine(value):
+    # A remote passes for a routine, but its name does not identify the actor that it calls.
+    if isinstance(value, type) or (inspect.isroutine(value) and type(value).__module__ != "zmesh"):
         if getattr(value, "__name__", "") == "<lambda>":
             raise TypeError("a lambda has no name: define a function with `def`")
         return "code", qualified_name(value)

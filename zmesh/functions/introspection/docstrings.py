@@ -1,0 +1,28 @@
+"""Finds the descriptions of parameters in a docstring of the Google, NumPy or Sphinx style."""
+
+import re
+from typing import Final
+
+_HEADING: Final = r"(?:Keyword |Other )?(?:Args|Arguments|Parameters|Params)"
+_GOOGLE_SECTION: Final = rf"^(?P<indent> *){_HEADING}:\n(?P<entries>(?:(?P=indent) .*\n|\n)*)"
+_NUMPY_SECTION: Final = rf"^{_HEADING}\n-+\n(?P<entries>(?:.*\n(?!-+\n))*)"
+# For each style, a pattern finds the sections with parameters, and another what precedes the text of an entry.
+_STYLES: Final = (
+    (_GOOGLE_SECTION, r"(?P<names>\w+) ?(?:\(.*?\))? ?:"),
+    (_NUMPY_SECTION, r"(?P<names>\w+(?:, ?\w+)*)(?: ?:.*)?$"),
+    (r"(?s)(?P<entries>.+)", r":(?:param|parameter|arg|argument|keyword) (?:[^:\n]* )?(?P<names>\w+):"),
+)
+# The text of an entry continues on the lines that are indented further.
+_TEXT: Final = r"(?P<text>.*(?:\n+(?P=indent) .*)*)"
+
+
+def parameter_descriptions(docstring: str) -> dict[str, str]:
+    """The description of each documented parameter, in one line. ``docstring`` comes from ``inspect.getdoc``."""
+    docstring = "".join(f"{line.rstrip()}\n" for line in docstring.splitlines())
+    found: dict[str, str] = {}
+    for section_pattern, entry_pattern in _STYLES:
+        for section in re.finditer(section_pattern, docstring, re.MULTILINE):
+            for entry in re.finditer(f"^(?P<indent> *){entry_pattern}{_TEXT}", section["entries"], re.MULTILINE):
+                if text := " ".join(entry["text"].split()):
+                    found |= dict.fromkeys(re.findall(r"\w+", entry["names"]), text)
+    return found

@@ -1,0 +1,99 @@
+"""``FunctionProxy``: makes a remote look like its function to ``inspect``, so that frameworks accept it as a tool."""
+
+from __future__ import annotations
+
+import inspect
+import keyword
+import re
+from functools import cached_property
+from inspect import Parameter
+from typing import Annotated, Any, Final, Self
+
+from zmesh.functions.callee import Callee
+from zmesh.functions.values.references import Schema, copied, referenced_name, subschemas
+
+_JSON_TYPES: Final = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
+_KWARGS: Final = Parameter("kwargs", Parameter.VAR_KEYWORD)
+_UNKNOWN_SIGNATURE: Final = inspect.Signature([Parameter("args", Parameter.VAR_POSITIONAL), _KWARGS])
+# Model vendors refuse a tool whose name has other characters, such as the dot in ``Chat.say``.
+_NOT_IN_TOOL_NAMES: Final = re.compile(r"[^\w-]")
+
+
+async def _coroutine_function() -> None:
+    """``inspect.iscoroutinefunction`` recognizes an async proxy by the flags of this code."""
+
+
+class FunctionProxy:
+    """The base of all remotes. It has the attributes by which ``inspect`` and ``typing`` describe a function.
+
+    It has no ``__wrapped__``, because that would reveal the function's ``Context`` parameter, and a worker would serve
+    each remote that it finds in a module.
+    """
+
+    def __init__(self, callee: Callee, *, is_async: bool) -> None:
+        if callee.signature is not None:
+            signature = callee.signature.for_callers
+            docstring = callee.signature.text
+        elif callee.info is not None:
+            signature = _signature_of_schema(callee.info.arguments)
+            docstring = callee.info.description
+        else:
+            self.__signature__ = _UNKNOWN_SIGNATURE
+            return
+        if callee.key is not None:
+            unbound = [each for each in signature.parameters.values() if each.name != "key"]
+            signature = signature.replace(parameters=unbound)
+        self.__name__ = self.__qualname__ = _NOT_IN_TOOL_NAMES.sub("_", callee.name)
+        self.__doc__ = docstring or f"Call the function {callee.name}."
+        self.__signature__ = signature
+        self.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
+        self.__annotations__["return"] = signature.return_annotation
+        if is_async:
+            self.__code__ = _coroutine_function.__code__
+            self.__defaults__ = self.__kwdefaults__ = None
+
+    @cached_property
+    def __name__(self) -> str:
+        raise AttributeError(
+            f"{self!r} does not know its parameters, so it has no __name__ and cannot be a tool: pass remote() the "
+            "function itself, or an item of functions()"
+        )
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        """Act as a static method. This satisfies ``inspect.isroutine``, which the OpenAI Agents SDK requires."""
+        return self
+
+
+class _ParameterSchema:
+    """The metadata of an annotation, from which pydantic takes the JSON schema of a parameter."""
+
+    def __init__(self, schema: Schema, definitions: dict[str, Schema]) -> None:
+        self._schema = schema
+        self._definitions = definitions
+
+    def __get_pydantic_json_schema__(self, _core_schema: object, _handler: object) -> Schema:
+        """pydantic rejects references that it has not made, so each definition is written out at its first use."""
+        schema = copied(self._schema)
+        unused = copied(self._definitions)
+        while references := [part for part in subschemas(schema) if "$ref" in part]:
+            for part in references:
+                name = referenced_name(part) or ""
+                del part["$ref"]
+                part |= unused.pop(name, {"description": f"Another {name}, with the same schema."}) | part
+        return schema
+
+
+def _signature_of_schema(arguments: Schema) -> inspect.Signature:
+    """The signature of a function that takes the JSON values of this schema."""
+    parameters = []
+    properties = arguments.get("properties", {})
+    for name, schema in properties.items():
+        if name.isidentifier() and not keyword.iskeyword(name) and isinstance(schema, dict):
+            kind = _JSON_TYPES.get(str(schema.get("type")), Any)
+            annotation = Annotated[kind, _ParameterSchema(schema, arguments.get("$defs", {}))]  # type: ignore[valid-type]  # built at run time
+            default = Parameter.empty if name in arguments.get("required", ()) else schema.get("default")
+            parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=annotation))
+    # A function in another language can have parameters that Python cannot declare, such as ``from``.
+    if len(parameters) < len(properties):
+        parameters.append(_KWARGS.replace(annotation=Any))
+    return inspect.Signature(parameters, return_annotation=Any)
