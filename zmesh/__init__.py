@@ -46,7 +46,9 @@ else:
         "zmesh.functions.decorator": "actor function lifespan",
         "zmesh.functions.encoding": "pack unpack",
         "zmesh.functions.jobs.handle": "Job Jobs",
-        "zmesh.functions.jobs.status": "JobAttempt JobCounts JobLogRecord JobSchedule JobState JobStatus JobStep",
+        "zmesh.functions.jobs.status": (
+            "JobAttempt JobCounts JobLogRecord JobOutput JobSchedule JobState JobStatus JobStep"
+        ),
         "zmesh.functions.middleware": "CallInfo middleware",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",

@@ -66,6 +66,7 @@ HTTP = {
     "GET /v1/job-schedules": ("administer", ""),
     "POST /v1/bulk-jobs/retry": ("ask report", "?function=report"),
     "POST /v1/bulk-jobs/cancel": ("ask report", "?function=report"),
+    "GET /v1/jobs/{function}/{id}/output": ("ask report", "report/one/output"),
     "GET /v1/jobs/{function}/{id}/attempts": ("ask report", "report/one/attempts"),
     "POST /v1/jobs/{function}": ("ask report", "report"),
     "GET /v1/jobs/{function}/{id}": ("ask report", "report/one"),

@@ -15,7 +15,7 @@ from zmesh.errors import HandlerFailed, InvalidArguments, UnknownFunction, Usage
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, Target
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.introspection.proxies import FunctionProxy
-from zmesh.functions.jobs.status import JobAttempt, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import JobAttempt, JobOutput, JobStatus, JobStep, checked_id
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
 
@@ -241,6 +241,28 @@ class BlockingJob(Generic[R]):
     def watch(self) -> Generator[JobStatus]:
         """Yield the current status, and then each new one until the job has finished. A slow reader skips some."""
         return iterate_blocking(self._job.watch())
+
+    def stream(self, *, after: int = 0) -> Generator[JobOutput]:
+        """Yield what the job has emitted with ``Context.emit``, and then each new item until the job has finished.
+
+        The stream continues through crashes, automatic retries and outages of the Raft store. It also ends normally
+        if the job has failed or was cancelled, so call ``result`` for the outcome.
+
+            shown = []
+            for item in job.stream():
+                if item.supersedes:
+                    shown = [old for old in shown if old.position not in item.supersedes]
+                else:
+                    shown.append(item)
+
+        Args:
+            after: The position of the last item that you already have, or 0 for the whole output.
+
+        Raises:
+            UnknownJob: The job does not exist, or has expired.
+            UsageError: ``after`` is not a position.
+        """
+        return iterate_blocking(self._job.stream(after=after))
 
     def result(self, timeout_s: float | None = None) -> R:
         """Wait until the job has finished, and return its function's result.

@@ -84,6 +84,9 @@ class Invocation:
     def report(self, fraction: float | None, text: str) -> None:
         raise NotImplementedError
 
+    def emit(self, json: bytes) -> None:
+        """Only a job has an output. Any thread may call this."""
+
     def key(self, name: str) -> str:
         raise NotImplementedError
 

@@ -150,6 +150,24 @@ class Context(ContextParameter):
         for _ in range(len(self._reports)):
             self._call.report(*self._reports.popleft())
 
+    def emit(self, value: object) -> None:
+        """Append a value to the job's output, which callers read live or later with ``Job.stream``.
+
+        This method never blocks, and works in steps and threads. A replay emits nothing twice. If a step fails or is
+        interrupted, its values are marked as superseded. In an ordinary call, the value is checked and discarded.
+
+        Args:
+            value: Anything that can be serialized as JSON, such as a token, a dict or a model.
+
+        Raises:
+            TypeError: The value cannot be serialized as JSON.
+            MessageTooLarge: The value exceeds 256 KiB, or the job's output would exceed 32 MiB.
+            UsageError: Several steps are running, and this thread has not inherited the context variables of any.
+        """
+        from zmesh.functions.jobs.output.batches import encode_emitted
+
+        self._call.emit(encode_emitted(value))
+
     @overload
     def step(self, work: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
     @overload

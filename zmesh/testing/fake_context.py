@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 
+import msgspec
+
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.context import Invocation, Question
@@ -57,6 +59,8 @@ class FakeContext(Context):
         self.sleeps: list[float] = job.sleeps  # in seconds
         self.questions: list[str] = job.questions  # the text of each call of ``input``
         self.reports: list[tuple[float | None, str]] = []  # the fraction and text of each call of ``progress``
+        self.output: list[Any] = job.output
+        """The value of each call of ``emit``, as plain JSON data."""
 
     @property
     def network(self) -> NoReturn:
@@ -87,6 +91,7 @@ class _ScriptedJob(Invocation):
         self.steps: list[str] = []
         self.sleeps: list[float] = []
         self.questions: list[str] = []
+        self.output: list[Any] = []
         self._answers = deque(answers)
         self._stubs = stubs
         self._caller = caller
@@ -107,6 +112,9 @@ class _ScriptedJob(Invocation):
 
     def cancel(self) -> None:
         self._is_cancelled = True
+
+    def emit(self, json: bytes) -> None:
+        self.output.append(msgspec.json.decode(json))
 
     def key(self, name: str) -> str:
         self._keys[name] += 1

@@ -9,6 +9,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
+
 from zmesh.base.model import check_timeout
 from zmesh.client.sender import BlockingSender, RequestSender
 from zmesh.client.stub import plain_options
@@ -18,7 +20,7 @@ from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import Job, Jobs
 from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobStatus, JobStep
+from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobOutput, JobSchedule, JobStatus, JobStep
 from zmesh.node.clients.messages import Op, Request, decode
 
 T = TypeVar("T")
@@ -49,6 +51,17 @@ class AttachedJob:
         async with aclosing(self._sender.open(Request(Op.JOB_WATCH, self._function, job_id=self._id))) as statuses:
             while status := await statuses.receive():
                 yield decode(status, type=JobStatus)
+
+    async def output(self, after: int) -> AsyncGenerator[list[JobOutput]]:
+        """If the node restarts, the request is sent again, and the items that it repeats are skipped."""
+        request = Request(Op.JOB_OUTPUT, self._function, job_id=self._id, arguments={"after": after})
+        async with aclosing(self._sender.open(request)) as batches:
+            while batch := await batches.receive():
+                items = [item for item in msgspec.json.decode(batch, type=list[JobOutput]) if item.position > after]
+                if items:
+                    after = items[-1].position
+                    request.arguments["after"] = after
+                    yield items
 
     async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
         check_timeout(timeout_s)

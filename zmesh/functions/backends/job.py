@@ -16,10 +16,11 @@ from zmesh.functions.encoding import is_json, read_untyped, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.execution import current_scope
+from zmesh.functions.jobs.output.reader import OutputReader
 from zmesh.functions.jobs.records import JobRecord, item_at, read_record
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep
+from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobOutput, JobState, JobStatus, JobStep
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.functions.values.sending import accepts_class_names
 from zmesh.functions.values.wire import CLASS_MARK
@@ -57,6 +58,13 @@ class LocalJob:
                     yield status
                 if status.has_ended:
                     return
+
+    async def output(self, after: int) -> AsyncGenerator[list[JobOutput]]:
+        store = await self._store_of(self.function)
+        record, _ = await retry_until_available(store.read, self.id, STORE_TIMEOUT_S)
+        async with aclosing(OutputReader(store, self.id, record, after).batches()) as batches:
+            async for batch in batches:
+                yield batch
 
     async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
         """Within another job, the wait becomes part of that job's history."""

@@ -32,6 +32,7 @@ Both sides:
 - ``cron``: when a schedule is due, and its stored state.
 - ``cron_syntax``: the accepted forms of schedules and time zones, with their errors and warnings.
 - ``results``: the stored result of a job, with the JSON that a call would give.
+- ``output``: the values that a job emits, and their readers.
 - ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
 - ``diagnostics``: the attempts of a job with their tracebacks and logs, and the timeline of its steps.
 - ``retention``: deletes the oldest ended jobs.

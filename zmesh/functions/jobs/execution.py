@@ -33,6 +33,7 @@ from zmesh.functions.jobs.diagnostics.stacks import (
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.options import attempt_time_limit
+from zmesh.functions.jobs.output.batches import JOB_OUTPUT
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
@@ -124,6 +125,7 @@ class Execution(JobInvocation):
         self._claim = attempt.claim
         self._journal = attempt.journal
         self._slot = attempt.slot
+        self._output = attempt.output
         self._log = AttemptLog(attempt)
         self._attempts_bytes = 0  # of the stored earlier attempts and their logs
         self._caller = record.caller
@@ -163,7 +165,7 @@ class Execution(JobInvocation):
         """Whether the job only waits, and the store knows that."""
         if self._slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
             return False
-        return self._claim.is_stored_as_suspended
+        return self._claim.is_stored_as_suspended and self._output.is_flushed
 
     @property
     def has_threads(self) -> bool:
@@ -253,12 +255,16 @@ class Execution(JobInvocation):
             except Exception:
                 await self._let_steps_finish(root)
                 raise
+            if self._output.size_bytes:
+                self._output.supersede_running_steps()
+                await self._journal.flush_shielded()
             return encode_result(server.signature, returned)
 
     async def _load(self, data: Sequence[KeyValue]) -> dict[str, Any]:
         """Read the history. Returns the arguments."""
         record = self.record
         values = self._journal.load(data)
+        self._output.load(values)
         if record.starts > 1:
             self._attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         if self._claim.is_cancelled and not self._journal.has_entries:  # it has nothing to clean up
@@ -291,6 +297,7 @@ class Execution(JobInvocation):
             root.close()
             self._slot.release()
             await self._slot.drain(STEP_GRACE_S)
+            self._output.queue_batches()
             if not self._journal.is_flushed:
                 await self._journal.flush_shielded()
 
@@ -360,13 +367,13 @@ class Execution(JobInvocation):
         """The data keys to delete when the job is done, and the size of those that stay."""
         start = len(self._journal.prefix)
         unneeded = []
-        kept_bytes = self._attempts_bytes
+        kept_bytes = self._attempts_bytes + self._output.size_bytes
         children = 0
         for key in self._journal.keys:
             if key.startswith(JOB_CHILD, start) and children < MAX_LISTED_CHILDREN:
                 children += 1
                 kept_bytes += len(key)
-            elif not key.startswith(JOB_ATTEMPT, start):
+            elif not key.startswith((JOB_ATTEMPT, JOB_OUTPUT), start):
                 unneeded.append(key)
         return unneeded, kept_bytes
 
@@ -388,6 +395,7 @@ class Execution(JobInvocation):
             error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
         missed = isinstance(error, UnrecordedValue)  # the job was unblocked, so the failed step runs again
         may_retry = self._root is None or self._root.rewind(raised)
+        self._output.supersede_running_steps()
         writes = self._journal.take_batch()
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
         error_type, text = describe_error(error)
@@ -560,6 +568,9 @@ class Execution(JobInvocation):
         self._claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))
         self._lifecycle.note_progress()
         self._journal.flush_soon(0.0)
+
+    def emit(self, json: bytes) -> None:
+        self._output.emit(json)
 
     def _scope(self) -> Scope:
         scope = SCOPE.get()

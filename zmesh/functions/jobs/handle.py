@@ -8,7 +8,7 @@ from __future__ import annotations
 import builtins
 import re
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import datetime
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -22,7 +22,17 @@ from zmesh.functions.encoding import Mismatch, read_untyped, reader_of, write
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.jobs.options import JobOptions, checked_job_options
 from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import (
+    MAX_POSITION,
+    JobAttempt,
+    JobCounts,
+    JobOutput,
+    JobSchedule,
+    JobState,
+    JobStatus,
+    JobStep,
+    checked_id,
+)
 from zmesh.functions.values.sending import write_with_class_names
 
 R = TypeVar("R")
@@ -36,6 +46,7 @@ class JobBackend(Protocol):
 
     async def status(self) -> JobStatus: ...
     def watch(self) -> AsyncGenerator[JobStatus]: ...
+    def output(self, after: int) -> AsyncGenerator[list[JobOutput]]: ...
     async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes: ...
     async def steps(self) -> list[JobStep]: ...
     async def attempts(self) -> list[JobAttempt]: ...
@@ -104,6 +115,33 @@ class Job(Generic[R]):
     def watch(self) -> AsyncGenerator[JobStatus]:
         """Yield the current status, and then each new one until the job has finished. A slow reader skips some."""
         return self._backend.watch()
+
+    async def stream(self, *, after: int = 0) -> AsyncGenerator[JobOutput]:
+        """Yield what the job has emitted with ``Context.emit``, and then each new item until the job has finished.
+
+        The stream continues through crashes, automatic retries and outages of the Raft store. It also ends normally
+        if the job has failed or was cancelled, so call ``result`` for the outcome.
+
+            shown = []
+            async for item in job.stream():
+                if item.supersedes:
+                    shown = [old for old in shown if old.position not in item.supersedes]
+                else:
+                    shown.append(item)
+
+        Args:
+            after: The position of the last item that you already have, or 0 for the whole output.
+
+        Raises:
+            UnknownJob: The job does not exist, or has expired.
+            UsageError: ``after`` is not a position.
+        """
+        if type(after) is not int or not 0 <= after <= MAX_POSITION:
+            raise UsageError(f"after={after!r:.100} must be the position of an item of the job's output, or 0")
+        async with aclosing(self._backend.output(after)) as batches:
+            async for batch in batches:
+                for item in batch:
+                    yield item
 
     async def result(self, timeout_s: float | None = None) -> R:
         """Wait until the job has finished, and return its function's result.

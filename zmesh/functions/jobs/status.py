@@ -19,6 +19,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 MAX_ID_CHARS: Final = 200
+MAX_POSITION: Final = 10**12 - 1  # The keys of a job's output have twelve digits.
 ID_SUFFIX_CHARS: Final = 4
 
 
@@ -116,6 +117,20 @@ class JobStep(JsonStruct, frozen=True):
     node: str  # where it has run
     began_ms: int  # when it began
     ended_ms: int  # when it ended; for a sleep, this may be in the future
+
+
+@exported_from("zmesh")
+class JobOutput(JsonStruct, frozen=True):
+    """An item of ``Job.stream``: a value that the job has emitted, or a notice that earlier values are superseded."""
+
+    position: int
+    """The item's number, counted from 1. ``Job.stream(after=position)`` continues with the next item."""
+    value: Any
+    """What was passed to ``Context.emit``, as plain JSON data. It is None in a notice."""
+    step: str
+    """The name of the step whose output this is, or "" outside any step."""
+    supersedes: list[int]
+    """In a notice, the positions of the values to discard, as after an interrupted step. Otherwise it is empty."""
 
 
 @exported_from("zmesh")

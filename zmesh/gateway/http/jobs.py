@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import AsyncGenerator
 from datetime import datetime
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
@@ -15,6 +16,7 @@ from starlette.responses import Response
 from zmesh import (
     JobAttempt,
     JobCounts,
+    JobOutput,
     JobSchedule,
     JobState,
     JobStatus,
@@ -28,7 +30,7 @@ from zmesh.functions.jobs.queries.filters import unknown_function_warning
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
-from zmesh.gateway.http.sse import Events, event_stream, while_connected
+from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
 from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
 from zmesh.gateway.services.payloads import for_message
 
@@ -95,6 +97,10 @@ class SpawnParams(QueryParams, frozen=True):
 
 class ResultParams(QueryParams, frozen=True):
     timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the job to finish")] = None
+
+
+class OutputParams(QueryParams, frozen=True):
+    after: Annotated[int, Meta(ge=0, description="start after this position, unless Last-Event-ID is set")] = 0
 
 
 class AnswerParams(QueryParams, frozen=True):
@@ -229,6 +235,36 @@ async def job_events(request: Request, _: NoParams) -> Response:
                 yield "status", status
 
     return await event_stream(request, changes())
+
+
+@operation("GET", "/v1/jobs/{function}/{id}/output", OutputParams, {"output": JobOutput, "superseded": JobOutput})
+async def job_output(request: Request, params: OutputParams) -> Response:
+    """Stream what a job emits, until it has ended. Last-Event-ID resumes the stream, or gets 204 after its end."""
+    found = await _job(request)
+    last_id = request.headers.get("Last-Event-ID")
+    if last_id == "end":
+        return Response(status_code=204, headers={"Cache-Control": "no-store"})
+    if last_id and not re.fullmatch("[0-9]{1,12}", last_id):
+        raise UsageError(f"Last-Event-ID must be the id of an event of this stream, not {last_id!r:.80}")
+
+    async def events() -> Events:
+        async with contextlib.aclosing(found.stream(int(last_id or params.after))) as items:
+            async for item in items:
+                yield "superseded" if item.supersedes else "output", item
+
+    return await event_stream(request, events(), _encode_with_ids)
+
+
+async def _encode_with_ids(events: Events) -> AsyncGenerator[bytes]:
+    """An ``EventSource`` reconnects until it gets a 204, so the end has an id too."""
+    async with contextlib.aclosing(events):
+        async for name, data in events:
+            if isinstance(data, JobOutput):
+                yield b"id: %d\n" % data.position + event(name, data)
+            elif name == "end":
+                yield b"id: end\n" + event(name, data)
+            else:
+                yield event(name, data)
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/result", ResultParams, Any)

@@ -174,7 +174,7 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
 async def _encode_events(events: Events) -> AsyncGenerator[bytes]:
     async with contextlib.aclosing(events):
         async for name, data in events:
-            yield event(name, data) if name else f":{data}\n\n".encode()
+            yield event(name, data)
 
 
 async def _encode_lines(events: Events) -> AsyncGenerator[bytes]:
@@ -188,7 +188,9 @@ async def _encode_lines(events: Events) -> AsyncGenerator[bytes]:
 
 
 def event(name: str, data: object) -> bytes:
-    """One server-sent event."""
+    """One server-sent event, or a comment if it has no name."""
+    if not name:
+        return f":{data}\n\n".encode()
     return b"event: %b\ndata: %b\n" % (name.encode(), _line(data))
 
 

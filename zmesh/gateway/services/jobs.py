@@ -28,7 +28,7 @@ from zmesh.gateway.services.functions import ASK, hidden_functions, unknown_func
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from zmesh import Job, JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
+    from zmesh import Job, JobAttempt, JobCounts, JobOutput, JobSchedule, JobState, JobStatus, JobStep
 
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
 _ALL_FUNCTIONS: Final = ">"
@@ -272,6 +272,13 @@ class ClientJob:
             async for status in changes:
                 self._jobs.check(status)
                 yield status
+
+    async def stream(self, after: int) -> AsyncGenerator[JobOutput]:
+        """Yield the job's output, which needs the same right as its result."""
+        async with contextlib.aclosing(self._checked_for_use().stream(after=after)) as items:
+            async for item in items:
+                self._checked_for_use()
+                yield item
 
     async def steps(self) -> Sequence[JobStep]:
         steps = await self._job.steps()

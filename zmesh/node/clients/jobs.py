@@ -7,6 +7,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, cast
 
+import msgspec
+
 from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.backends.job import LocalJob
 from zmesh.functions.callee import Callee, CallOptions
@@ -39,6 +41,11 @@ class JobOperations:
         return encode(await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request)))
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        if request.op is Op.JOB_OUTPUT:
+            async with aclosing(self._job(request).output(int(request.arguments.get("after", 0)))) as batches:
+                async for batch in batches:
+                    yield msgspec.json.encode(batch)
+            return
         async with aclosing(self._job(request).watch()) as statuses:
             async for status in statuses:
                 yield encode(status)

@@ -92,6 +92,7 @@ class Op(enum.StrEnum):
     SPAWN = "spawn", _SPAWN
     JOB_STATUS = "job.status", _JOB_READ
     JOB_WATCH = "job.watch", _JOB_READ._replace(window=1, waits=True)
+    JOB_OUTPUT = "job.output", OpRules("jobs", ResendRule.ALWAYS, window=MAX_WINDOW_ITEMS, waits=True)
     JOB_RESULT = "job.result", _JOB_READ._replace(waits=True)
     JOB_STEPS = "job.steps", _JOB_READ
     JOB_ATTEMPTS = "job.attempts", _JOB_READ

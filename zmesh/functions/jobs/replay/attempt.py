@@ -9,6 +9,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 
 from zmesh.base.process.tasks import Tasks
+from zmesh.functions.jobs.output.writer import OutputWriter
 from zmesh.functions.jobs.records import MAX_OBSTACLE_CHARS, JobRecord
 from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.journal import JobJournal
@@ -56,6 +57,7 @@ class AttemptContext:
         self.lifecycle = Lifecycle(context.tasks)
         self.claim = Claim(store, context.stalled_writes, self.lifecycle, job_id, record, revision, on_cancel)
         self.journal = JobJournal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
+        self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
         self.may_diverge = record.is_unblocked
         self.busy_replays = 0  # scopes whose replay is advancing

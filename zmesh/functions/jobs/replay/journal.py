@@ -137,6 +137,11 @@ class JobJournal:
     def entries_of(self, scope: str) -> Collection[Entry]:
         return self._entries.get(scope, {}).values()
 
+    def recorded_names(self) -> set[str]:
+        """The names of the operations that have a result. Call this before the replay, which frees the entries."""
+        entries = (entry for of_scope in self._entries.values() for entry in of_scope.values())
+        return {entry.name for entry in entries if entry.outcome is EntryOutcome.RESULT}
+
     def forget(self, scope: str) -> None:
         """Free the entries of a scope that does not run again in this attempt."""
         self._entries.pop(scope, None)

@@ -19,7 +19,9 @@ from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import (
     LISTED,
+    MAX_LABEL_CHARS,
     REPEATABLE,
+    Action,
     Entry,
     EntryOutcome,
     OperationKind,
@@ -118,8 +120,10 @@ class Scope:
         scope_token = SCOPE.set(self)
         task_token = JOB_TASK.set(self._main)
         self._main.task = asyncio.current_task()
+        title = "" if self._step is None else encodable(self._step.title[:MAX_LABEL_CHARS])
         try:
-            yield
+            with self.attempt.output.capturing(self.id, title, self.is_replaying):
+                yield
         finally:
             with suppress(ValueError):  # the task is being destroyed, in another context
                 JOB_TASK.reset(task_token)
@@ -211,6 +215,13 @@ class Scope:
 
     def unreplayed(self) -> list[Entry]:
         return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
+
+    def is_replaying(self) -> bool:
+        """Whether the history has an operation that the code has yet to reach. Any thread may call this."""
+        if not self._is_set_up:
+            return False
+        history = self._history
+        return bool(history.required) or any(event.action is Action.DELIVER for event in history.events.copy())
 
     def notice_cancel(self) -> None:
         self._set_up()
@@ -470,7 +481,9 @@ class Scope:
             failure = as_failure(error)
             failure.__cause__ = error
         else:
+            self.attempt.output.forget(operation.scope_id)
             return EntryOutcome.RESULT, data, value
+        self.attempt.output.supersede_step(operation.scope_id)
         self._uncount(operation)
         return outcome, record_error(failure), failure
 
@@ -500,6 +513,7 @@ class Scope:
                 self._history.add_late(entry)
             else:
                 self._uncount(operation)
+                self.attempt.output.supersede_step(operation.scope_id)
             self._record_changes(operation)
             self._recorder.note_abandoned(operation, position)
         if operation.watch is not None and operation.step is not None and operation.step.is_plain:

@@ -11,6 +11,7 @@ import hashlib
 import sys
 import zlib
 from collections.abc import Callable, Collection, Coroutine, Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import CoroutineType, FrameType
@@ -117,6 +118,8 @@ class ScopeTask:
 
 
 JOB_TASK: Final[ContextVar[ScopeTask | None]] = ContextVar("zmesh_job_task", default=None)
+# ``Context.emit`` attributes values to this. Unlike other context variables, it is passed on by ``run_in_executor``.
+OUTPUT_SOURCE: Final[ContextVar[object]] = ContextVar("zmesh_job_output", default=None)
 
 
 class _StableTask(asyncio.Task[Any]):
@@ -314,6 +317,8 @@ class LoopHooks:
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
+        if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
+            func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
         if frames is None or executor is not None:  # a process pool could not pickle a label
             inner = self._run_in_executor(executor, func, *args)
         else:
@@ -328,6 +333,14 @@ class LoopHooks:
         inner.add_done_callback(lambda _: clock.on_due(wakeup))
         outer.add_done_callback(lambda _: inner.cancel())
         return outer
+
+
+def _call_with_output_source(source: object, function: Callable[..., Any], *args: object) -> Any:
+    token = OUTPUT_SOURCE.set(source)
+    try:
+        return function(*args)
+    finally:
+        OUTPUT_SOURCE.reset(token)
 
 
 def _arguments_of_as_completed(frames: list[FrameType]) -> list[object]:

@@ -1,0 +1,61 @@
+"""The stored form of a job's output (docs/spec/15-jobs.md), and its limits.
+
+Each batch is one key below the job's data, and never changes. Its name has the position of its last item, so a range
+that starts after the name of any position returns exactly the batches with later items.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from zmesh.errors import MessageTooLarge
+from zmesh.functions.encoding import Mismatch, write
+
+JOB_OUTPUT: Final = "output "
+# A batch with one such value fits into one value of the store.
+MAX_EMITTED_BYTES: Final = 256 * 1024
+# A job that resumes reads all of its output.
+MAX_OUTPUT_BYTES: Final = 32 * 1024 * 1024
+# Batches are often tiny, so the limits also count the memory that a replica needs for a key.
+BATCH_OVERHEAD_BYTES: Final = 512
+
+
+class OutputItem(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A value with the scope, step and task that have emitted it; or the positions that are superseded."""
+
+    scope: str
+    step: str
+    task: bytes = b""
+    json: bytes = b"null"
+    supersedes: tuple[int, ...] = ()
+
+
+_decode: Final = msgspec.msgpack.Decoder(list[OutputItem]).decode
+
+
+def batch_name(last_position: int) -> str:
+    return f"{JOB_OUTPUT}{last_position:012d}"
+
+
+def read_batch(key: str, value: bytes) -> Iterator[tuple[int, OutputItem]]:
+    """The items of a batch, with their positions."""
+    items = _decode(value)
+    last_position = int(key.rpartition(" ")[2])
+    return enumerate(items, start=last_position - len(items) + 1)
+
+
+def encode_emitted(value: object) -> bytes:
+    """Raises ``TypeError`` and ``MessageTooLarge``."""
+    try:
+        json = write(value, as_json=True)
+    except Mismatch as error:
+        raise TypeError(f"context.emit() needs a value that can be serialized as JSON: {error}") from None
+    if len(json) > MAX_EMITTED_BYTES:
+        raise MessageTooLarge(
+            f"the emitted value has {len(json):,} bytes as JSON, but can have at most {MAX_EMITTED_BYTES:,}: emit it "
+            "in parts, or return it as a result"
+        )
+    return json

@@ -1,0 +1,271 @@
+"""``OutputWriter``: appends what one attempt emits to the job's output."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zmesh.errors import MessageTooLarge, UsageError
+from zmesh.functions.jobs.output.batches import (
+    BATCH_OVERHEAD_BYTES,
+    JOB_OUTPUT,
+    MAX_OUTPUT_BYTES,
+    OutputItem,
+    batch_name,
+    read_batch,
+)
+from zmesh.functions.jobs.replay.claim import Claim
+from zmesh.functions.jobs.replay.journal import DATA_BYTES_TOLERANCE, JobJournal
+from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE
+
+FLUSH_INTERVAL_S: Final = 0.1
+# A batch ends with the item that reaches this size.
+BATCH_BYTES: Final = 64 * 1024
+# More positions are split among several items, so that each fits into a batch.
+MAX_SUPERSEDED: Final = 10_000
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Emitted(NamedTuple):
+    """What is needed to recognize a value when it is emitted again, or to supersede it."""
+
+    step: str
+    task: bytes
+    digest: int
+
+
+class _ScopeRun:
+    """One run of the job's body or of a step, with the values of earlier runs that it has yet to repeat."""
+
+    def __init__(
+        self, writer: OutputWriter, scope: str, step: str, is_replaying: Callable[[], bool], depth: int
+    ) -> None:
+        self.writer = writer
+        self.scope = scope
+        self.step = step
+        self.depth = depth
+        self.has_failed = False
+        self.expected: dict[int, _Emitted] = {}
+        self._is_replaying = is_replaying
+        self._by_task: dict[bytes, deque[int]] = defaultdict(deque)
+        self._by_digest: dict[int, deque[int]] = defaultdict(deque)
+
+    def expect(self, position: int, emitted: _Emitted) -> None:
+        self.expected[position] = emitted
+        self._by_task[emitted.task].append(position)
+        self._by_digest[emitted.digest].append(position)
+
+    def match(self, emitted: _Emitted) -> bool:
+        """Whether a value repeats an expected one, which is then no longer expected.
+
+        During a replay, the history proves that the code has been here before. So the value may come from another
+        task, or differ as a timestamp does. Afterwards, it must equal the next value of its task.
+        """
+        is_replaying = self._is_replaying()
+        if is_replaying and self._by_digest.get(emitted.digest):
+            self.expected.pop(self._by_digest[emitted.digest].popleft(), None)
+            return True
+        positions = self._by_task[emitted.task]
+        while positions and positions[0] not in self.expected:
+            positions.popleft()
+        if positions and (is_replaying or self.expected[positions[0]].digest == emitted.digest):
+            del self.expected[positions.popleft()]
+            return True
+        return False
+
+    def take_expected(self, task: bytes) -> list[int]:
+        return [position for position in self._by_task.pop(task, ()) if self.expected.pop(position, None)]
+
+
+class OutputWriter:
+    """Keeps a job's output equal to what one uninterrupted run would emit, although it can only append.
+
+    A recorded step does not run again, so its output stays. A step without a result starts over, so its output is
+    superseded. The job's body, and a step that has steps of its own, are replayed: values that they repeat are
+    dropped, and earlier values that they do not repeat are superseded.
+
+    Batches go through the journal, which fences them and keeps their order. A step queues its last batch before its
+    result. Any thread may call ``emit``; the other methods belong to the event loop.
+    """
+
+    def __init__(self, claim: Claim, journal: JobJournal, lifecycle: Lifecycle) -> None:
+        self.size_bytes = 0
+        self._claim = claim
+        self._journal = journal
+        self._lifecycle = lifecycle
+        self._lock = threading.RLock()
+        self._position = 0
+        self._pending: deque[bytes] = deque()
+        self._is_flush_scheduled = False
+        self._runs: dict[_ScopeRun, None] = {}
+        # These values may still be superseded. They are listed by scope and position.
+        self._provisional: dict[str, dict[int, _Emitted]] = {}
+
+    @property
+    def is_flushed(self) -> bool:
+        return not self._pending
+
+    def load(self, values: Mapping[str, bytes]) -> None:
+        """Read the output of earlier attempts from the job's data, and supersede that of the interrupted steps."""
+        names = sorted(name for name in values if name.startswith(JOB_OUTPUT))
+        if not names:
+            return
+        recorded = self._journal.recorded_names()
+        for name in names:
+            self.size_bytes += len(values[name]) + BATCH_OVERHEAD_BYTES
+            self._journal.data_bytes += BATCH_OVERHEAD_BYTES
+            for position, item in read_batch(name, values[name]):
+                self._position = position
+                if item.scope.partition(" ")[0] not in recorded:
+                    self._remember(item)
+        for scope in list(self._provisional):
+            if not self._is_replayed(scope):
+                self.supersede_step(scope)
+
+    def _is_replayed(self, scope: str) -> bool:
+        return not scope or bool(self._journal.entries_of(scope))
+
+    @contextmanager
+    def capturing(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> Iterator[None]:
+        """Attribute to a scope what is emitted within this context, including its tasks and threads."""
+        outer = OUTPUT_SOURCE.get()
+        run = _ScopeRun(
+            self, scope, step, is_replaying, outer.depth + 1 if scope and isinstance(outer, _ScopeRun) else 0
+        )
+        with self._lock:
+            for position, emitted in self._provisional.get(scope, {}).items():
+                run.expect(position, emitted)
+            self._runs[run] = None
+        token = OUTPUT_SOURCE.set(run)
+        try:
+            yield
+        except BaseException:
+            run.has_failed = True
+            if not self._is_replayed(scope):
+                self.supersede_step(scope)
+            raise
+        else:
+            with self._lock:
+                self._supersede(scope, list(run.expected))
+                run.expected.clear()
+        finally:
+            # The reset fails if the task is being destroyed in another context.
+            with suppress(ValueError):
+                OUTPUT_SOURCE.reset(token)
+            with self._lock:
+                del self._runs[run]
+            self.queue_batches()
+
+    def emit(self, json: bytes) -> None:
+        """Raises ``MessageTooLarge``."""
+        task = JOB_TASK.get()
+        path = b"" if task is None else task.path
+        with self._lock:
+            run = self._current_run()
+            if run is None or run.has_failed or self._lifecycle.is_over:
+                return
+            if run.expected:
+                if run.match(_Emitted(run.step, path, hash(json))):
+                    return
+                self._supersede(run.scope, run.take_expected(path))
+            if self.size_bytes + len(json) > MAX_OUTPUT_BYTES:
+                raise MessageTooLarge(
+                    f"the output of a job can take at most {MAX_OUTPUT_BYTES:,} bytes in the store: emit less, or "
+                    "spawn another job for the remaining work"
+                )
+            self._journal.check_room(len(json), is_new_step=False)
+            self._append(OutputItem(run.scope, run.step, path, json))
+
+    def _current_run(self) -> _ScopeRun | None:
+        """A thread that has not inherited the job's context belongs to the innermost step, if there is only one."""
+        run = OUTPUT_SOURCE.get()
+        if isinstance(run, _ScopeRun) and run.writer is self:
+            return run
+        run = next(reversed(self._runs), None)
+        if run is not None and len(self._runs) > run.depth + 1:
+            raise UsageError(
+                "context.emit() cannot tell to which of the running steps this thread belongs: start it with "
+                "asyncio.to_thread(), or run its function with contextvars.copy_context().run()"
+            )
+        return run
+
+    def supersede_step(self, scope: str) -> None:
+        """Withdraw the output of a step that has no result. A cancelled job keeps it, unless it is retried."""
+        if not self._claim.is_cancelled:
+            with self._lock:
+                self._supersede(scope, list(self._provisional.get(scope, ())))
+            self.queue_batches()
+
+    def supersede_running_steps(self) -> None:
+        """The attempt ends, so these steps get no result."""
+        for run in self._runs:
+            if run.scope:
+                run.has_failed = True
+                run.expected = {}
+                self.supersede_step(run.scope)
+        self.queue_batches()
+
+    def _supersede(self, scope: str, positions: list[int]) -> None:
+        for first in range(0, len(positions), MAX_SUPERSEDED):
+            step = self._provisional[scope][positions[first]].step
+            self._append(OutputItem(scope, step, supersedes=tuple(positions[first : first + MAX_SUPERSEDED])))
+
+    def _append(self, item: OutputItem) -> None:
+        self._position += 1
+        self._remember(item)
+        self._pending.append(_encode(item))
+        self.size_bytes += len(self._pending[-1])
+        if not (self._is_flush_scheduled or self._lifecycle.is_over):
+            self._is_flush_scheduled = True
+            self._lifecycle.loop.call_soon_threadsafe(self._flush_soon)
+
+    def _remember(self, item: OutputItem) -> None:
+        provisional = self._provisional.setdefault(item.scope, {})
+        for position in item.supersedes:
+            del provisional[position]
+        if not item.supersedes:
+            provisional[self._position] = _Emitted(item.step, item.task, hash(item.json))
+
+    def forget(self, scope: str) -> None:
+        """A step has its result, so its output is final."""
+        self._provisional.pop(scope, None)
+
+    def queue_batches(self) -> None:
+        """Pass the pending items to the journal, whose next write stores them."""
+        journal = self._journal
+        with self._lock:
+            while self._pending:
+                batch = []
+                size = 0
+                while self._pending and size < BATCH_BYTES:
+                    batch.append(msgspec.Raw(self._pending.popleft()))
+                    size += len(batch[-1])
+                journal.require_format_6()
+                journal.add(journal.put_value(batch_name(self._position - len(self._pending)), _encode(batch)))
+                journal.data_bytes += BATCH_OVERHEAD_BYTES
+                self.size_bytes += BATCH_OVERHEAD_BYTES
+                if journal.data_bytes - self._claim.record.data_bytes > DATA_BYTES_TOLERANCE:
+                    self._claim.update(data_bytes=journal.data_bytes)
+
+    def _flush_soon(self) -> None:
+        if not self._lifecycle.is_over:
+            self._lifecycle.spawn(self._flush_periodically, "job output")
+
+    async def _flush_periodically(self) -> None:
+        """All jobs of a node write at the same instants, so that their transactions share a message and an fsync."""
+        while True:
+            await asyncio.sleep(FLUSH_INTERVAL_S - self._lifecycle.loop.time() % FLUSH_INTERVAL_S)
+            with self._lock:
+                if self.is_flushed and self._journal.is_flushed:
+                    self._is_flush_scheduled = False
+                    return
+            self._lifecycle.note_progress()
+            self.queue_batches()
+            await self._journal.flush()
