@@ -157,6 +157,7 @@ COMMAND = {
     "jobs show": ("ask report", "anna:one --function report"),
     "jobs answer": ("ask report", "anna:one --function report 7"),
     "jobs cancel": ("ask report", "anna:one --function report", "--all --function report --dry-run"),
+    "jobs output": ("ask report", "anna:one --function report"),
     "jobs result": ("ask report", "anna:one --function report"),
     "jobs retry": ("ask report", "anna:one --function report", "--all --function report --dry-run"),
     "jobs unblock": ("ask report", "anna:one --function report"),

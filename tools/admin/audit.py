@@ -45,7 +45,7 @@ logger = logging.getLogger("zmesh.audit")
 NOT_AUDITED: Final = {
     *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
-    *("jobs list", "jobs result", "jobs schedules", "jobs show", "policy diff", "policy history"),
+    *("jobs list", "jobs output", "jobs result", "jobs schedules", "jobs show", "policy diff", "policy history"),
     *("policy check", "policy explain", "policy show", "publish", "raft status", "ready", "report", "request"),
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),

@@ -6,6 +6,7 @@ import asyncio
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, Unpack
 
@@ -55,6 +56,10 @@ def _state(word: str) -> JobState:
     if state not in STATES:
         raise UsageError(f"{word!r:.60} is not a job state{nearest(state, STATES)}")
     return zmesh.JobState(state)
+
+
+def _position(word: str) -> int:
+    return 0 if word == "0" else whole_number(word)
 
 
 JOB: Final = Argument("job_id", "the job id, or its beginning", "ID", lambda word: check_utf_8(word).strip())
@@ -352,6 +357,24 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
         raise PeerError(f"{job.function} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
     described = await context.network.functions(job.function)
     yield result_report("result", described[0].result if described else {}, data)
+
+
+@network_command(
+    "jobs output",
+    "print what a job has emitted, and follow it until the job has finished",
+    JOB,
+    FUNCTION,
+    Argument("--after", "start after the item at this position", "N", _position, {"default": 0}),
+    is_endless=True,
+)
+async def output(context: CommandContext, job_id: str, function: str | None, after: int) -> Reports:
+    job, _ = await _job_in_time(context, job_id, function)
+    async with aclosing(job.stream(after)) as items:
+        async for item in items:
+            json = msgspec.json.encode(item.value)
+            text = f"! superseded: {', '.join(map(str, item.supersedes))}" if item.supersedes else json.decode()
+            fields = msgspec.structs.asdict(item) | dict(result_report("value", {}, json).fields)
+            yield Report("job_output", [f"{item.position}  {item.step or '-'}  {text}"], fields)
 
 
 @network_command(

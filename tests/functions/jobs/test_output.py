@@ -209,19 +209,38 @@ async def test_a_retry_keeps_what_the_history_confirms_and_supersedes_what_it_do
     assert emitted(items) == [3, *"abcdxcd"]
 
 
+@pytest.mark.parametrize(("deployed", "expected"), [("abxc", "abcd"), ("cab", "abcd"), ("ac", "acd")])
 @simulated
-async def test_a_replay_recognizes_values_that_another_task_emits(mesh):
-    orders = ["ab", "b"], ["b", "ab"]
-    attempts = iter(orders)
+async def test_a_replay_repeats_nothing_if_values_were_added_moved_or_removed(mesh, deployed, expected):
+    versions = ["abc", deployed]
 
     @zmesh.function(durable=True, retries=1)
-    async def pool(context: zmesh.Context) -> None:
-        await asyncio.gather(*(say(context, text, 0) for text in next(attempts)))
-        await context.step(say, context, "c")
-        raise ValueError("again")
+    async def changing(context: zmesh.Context) -> None:
+        await say(context, versions.pop(0), 0)
+        await context.step(say, context, "")
+        context.emit("d")
+        assert not versions
 
-    items = await read(await (await serving(mesh, pool)).remote(pool).spawn())
-    assert [item.value for item in items] == list("abbc")
+    items = await read(await (await serving(mesh, changing)).remote(changing).spawn())
+    assert shown(items) == list(expected)
+    assert [value for value in emitted(items) if value != "d"] == list("abc")
+
+
+@simulated
+async def test_tasks_that_emit_equal_values_each_find_their_own(mesh):
+    attempts = count()
+
+    async def recite(context, pause_s, text):
+        await context.step(say, context, "", pause_s)
+        await say(context, text, pause_s)
+
+    @zmesh.function(durable=True, retries=1)
+    async def duet(context: zmesh.Context) -> None:
+        await asyncio.gather(recite(context, 0.5, "aab"), recite(context, 0.3, "abb"))
+        assert next(attempts)
+
+    items = await read(await (await serving(mesh, duet)).remote(duet).spawn())
+    assert [item.value for item in items] == list("aabbab")
 
 
 @simulated

@@ -17,7 +17,7 @@ from zmesh.tools.node import run_line
 
 TIDES, YES = {"topic": "tides"}, {"is_approved": True}
 USES = [("GET", "/result"), ("GET", "/arguments"), ("POST", "/answer"), ("POST", "/cancel"), ("POST", "/retry")]
-USES += [("GET", "/attempts")]
+USES += [("GET", "/attempts"), ("GET", "/output")]
 LOOKS = [("GET", ""), ("GET", "/steps"), ("GET", "/events")]
 
 
@@ -286,3 +286,24 @@ async def test_a_token_sees_and_cancels_only_the_children_whose_functions_it_may
         assert [child["function"] for child in (await caller("GET", "jobs/parent/one/children"))[1]] == seen
         assert (await caller("POST", "jobs/parent/one/cancel?children=true"))[0] == status
     assert [status.state for status in await desk.network.jobs.list("report")] == ["cancelled", "asking"]
+
+
+@at_desk
+async def test_output_is_resumed_by_its_last_event_id_until_its_end(desk):
+    await open_office(desk)
+    anna = client(desk, "anna", "ask report")
+    await anna("POST", "jobs/report?id=one", {"topic": "\n\nid: 7"})
+    path = "/v1/jobs/report/one/output"
+    whole = desk.begin("GET", path, anna.token)
+    resumed = desk.begin("GET", f"{path}?after=0", anna.token, **{"Last-Event-ID": "1"})
+    later = desk.begin("GET", f"{path}?after=1", anna.token)
+    for stream in whole, resumed, later:
+        assert (await stream.status(), await stream.part()) == (200, b": zmesh\n\n")
+    data = rb'{"position":1,"value":"on \n\nid: 7","step":"","supersedes":[]}'
+    assert await whole.part() == b"id: 1\nevent: output\ndata: %b\n\n" % data
+    await anna("POST", "jobs/report/one/answer", YES)
+    for stream in whole, resumed, later:
+        assert await stream.part() == b"id: end\nevent: end\ndata: {}\n\n"
+        await stream.task
+    for last_id, status in ("end", 204), ("-1", 400):
+        assert (await desk.call("GET", path, anna.token, **{"Last-Event-ID": last_id}))[0] == status

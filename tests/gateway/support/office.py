@@ -22,6 +22,7 @@ async def draft(topic: str) -> str:
 async def report(context: zmesh.Context, topic: str) -> list[str]:
     """Write a report, and print it if somebody approves."""
     text = await context.step(draft, topic)
+    context.emit(text)
     verdict = await context.input(f"Print the report {text}?", Verdict)
     if not verdict.is_approved:
         raise PermissionError(f"nobody wants a report {text}")

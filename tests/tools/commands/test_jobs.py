@@ -43,6 +43,9 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert [job["id"] for job in node.type("jobs --state Asking")["found"] if "id" in job] == ["one"]
         shell("jobs", "answer", "one", "is_approved=yes", "copies=2")
         assert len(json.loads(shell("jobs", "result", "one"))) == 2
+        assert shell("jobs", "output", "one") == '1  -  "on tides\\u001b[2J\\nstate  done"\n'
+        assert json.loads(shell("jobs", "output", "one", "--json", "--after", "0"))["value"].startswith("on tides")
+        assert shell("jobs", "output", "one", "--after", "1") == ""
         assert shell("jobs", "result", shell("call", "--spawn", "double", "21")) == "42\n"
         assert (shell("jobs", "show", "two")[0], shell("call", "--spawn", "plain")[0]) == (4, 2)
         shell("call", "--spawn", "double", "1", "--start-at", "tomorrow 9am")

@@ -65,20 +65,24 @@ class _ScopeRun:
     def match(self, emitted: _Emitted) -> bool:
         """Whether a value repeats an expected one, which is then no longer expected.
 
-        During a replay, the history proves that the code has been here before. So the value may come from another
-        task, or differ as a timestamp does. Afterwards, it must equal the next value of its task.
+        Normally, it must equal the next value of its task. But during a replay, the history proves that the code has
+        been here before. So the value may also be out of order, as after a deploy, or differ as a timestamp does.
         """
-        is_replaying = self._is_replaying()
-        if is_replaying and self._by_digest.get(emitted.digest):
-            self.expected.pop(self._by_digest[emitted.digest].popleft(), None)
-            return True
         positions = self._by_task[emitted.task]
+        if not self._skip_to_expected(positions):
+            return False
+        if self.expected[positions[0]].digest != emitted.digest:
+            if not self._is_replaying():
+                return False
+            positions = self._by_digest.get(emitted.digest, positions)
+        if self._skip_to_expected(positions):
+            del self.expected[positions.popleft()]
+        return True
+
+    def _skip_to_expected(self, positions: deque[int]) -> bool:
         while positions and positions[0] not in self.expected:
             positions.popleft()
-        if positions and (is_replaying or self.expected[positions[0]].digest == emitted.digest):
-            del self.expected[positions.popleft()]
-            return True
-        return False
+        return bool(positions)
 
     def take_expected(self, task: bytes) -> list[int]:
         return [position for position in self._by_task.pop(task, ()) if self.expected.pop(position, None)]
