@@ -1,10 +1,9 @@
-"""An OpenAI-compatible server that follows a script. Run it alone with ``python scripted_model.py PORT``."""
+"""An OpenAI-compatible server that follows a script."""
 
 import json
 import re
-import sys
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 
 
 class ScriptedModel(BaseHTTPRequestHandler):
@@ -43,9 +42,3 @@ class ScriptedModel(BaseHTTPRequestHandler):
             self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
             time.sleep(self.token_interval_s)
         self.wfile.write(b"data: [DONE]\n\n")
-
-
-if __name__ == "__main__":
-    server = ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), ScriptedModel)
-    print(f"a scripted model is at http://127.0.0.1:{server.server_port}/v1", flush=True)
-    server.serve_forever()

@@ -105,7 +105,7 @@ def test_client_that_knows_no_function_waits_while_its_seed_is_silent(tmp_path):
     async def main(seed):
         async with zmesh.AgentNetwork(config(tmp_path, "worker")):
             pass
-        settings = config(tmp_path, None, client=True, bootstrap=[seed])
+        settings = config(tmp_path, None, client=True, bootstrap=[seed], preset=None)
         async with zmesh.AgentNetwork(settings) as client:
             listing = asyncio.create_task(client.functions())
             assert not await client.wait_for_news()

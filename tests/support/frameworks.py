@@ -35,6 +35,13 @@ class RunningModel:
     """The body of each request so far."""
 
 
+def framework_variables():
+    """The environment of a program that imports the frameworks, and has a model of its own."""
+    if not (FRAMEWORKS / ".installed").exists():
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("run 'make frameworks' to install the agent frameworks")
+    return {"PYTHONPATH": f"{ROOT}{os.pathsep}{FRAMEWORKS}", "no_proxy": "127.0.0.1"} | NO_TELEMETRY
+
+
 @contextmanager
 def scripted_model(script=None):
     """Serve chat completions. A test that uses this needs the marker ``system``.
@@ -42,8 +49,7 @@ def scripted_model(script=None):
     ``script(request)`` returns a string, a tool call as ``(name, arguments)``, or None for the example's own reply.
     It runs in the thread of its request, so it may block.
     """
-    if not (FRAMEWORKS / ".installed").exists():
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("run 'make frameworks' to install the agent frameworks")
+    variables = framework_variables()
     requests = []
 
     class Handler(ScriptedModel):
@@ -55,19 +61,17 @@ def scripted_model(script=None):
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         url = f"http://127.0.0.1:{server.server_port}"
-        variables = {
-            "PYTHONPATH": f"{ROOT}{os.pathsep}{FRAMEWORKS}",
+        variables |= {
             "OPENAI_BASE_URL": f"{url}/v1",
             "OPENAI_API_BASE": f"{url}/v1",
             "OPENAI_API_KEY": "unused",
             "ANTHROPIC_BASE_URL": url,
             "ANTHROPIC_API_KEY": "unused",
-            "no_proxy": "127.0.0.1",
         }
         thread = threading.Thread(target=server.serve_forever, args=[0.05])
         thread.start()
         try:
-            yield RunningModel(variables | NO_TELEMETRY, requests)
+            yield RunningModel(variables, requests)
         finally:
             server.shutdown()
             thread.join()

@@ -89,8 +89,8 @@ def _signature_of_schema(arguments: Schema) -> inspect.Signature:
     properties = arguments.get("properties", {})
     for name, schema in properties.items():
         if name.isidentifier() and not keyword.iskeyword(name) and isinstance(schema, dict):
-            kind = _JSON_TYPES.get(str(schema.get("type")), Any)
-            annotation = Annotated[kind, _ParameterSchema(schema, arguments.get("$defs", {}))]  # type: ignore[valid-type]  # built at run time
+            kind: Any = _JSON_TYPES.get(str(schema.get("type")), Any)
+            annotation = Annotated[kind, _ParameterSchema(schema, arguments.get("$defs", {}))]
             default = Parameter.empty if name in arguments.get("required", ()) else schema.get("default")
             parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=annotation))
     # A function in another language can have parameters that Python cannot declare, such as ``from``.
