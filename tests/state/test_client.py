@@ -90,7 +90,7 @@ def test_a_lost_member_that_is_the_only_known_one_gets_a_shorter_timeout(
     asked, lasted_s = asyncio.run(_asked_where_the_rest_is_not_known_yet())
     assert asked == ["a", "b"]
     assert lasted_s < 0.5
-    monkeypatch.setattr(module, "LOST_ATTEMPT_S", module.ATTEMPT.first_s)
+    monkeypatch.setattr(module, "LOST_ATTEMPT_S", module.ATTEMPT_S)
     _, lasted_s = asyncio.run(_asked_where_the_rest_is_not_known_yet())
     assert lasted_s > 0.9
 
@@ -153,50 +153,12 @@ async def test_where_nobody_can_begin_the_store_the_error_says_where_to_start_a_
         await request.future
 
 
-async def _asked_over_a_slow_line(takes_s: float, are_late_ones_heard: bool) -> tuple[int, float]:
-    """How often one command is sent, and when it is answered. Each copy takes the line, and waits for those before."""
-    now = arrives = 0.0
-    on_the_way: list[tuple[float, int]] = []
-
-    def send(node_id: str, message: MemberRequest) -> None:
-        nonlocal arrives
-        assert isinstance(message, SubmitCommands)
-        arrives = max(arrives, now) + takes_s
-        on_the_way.append((arrives, message.ticket))
-
-    requests = GroupRequests(asyncio.get_running_loop(), lambda: now, send, lambda: ["a"], lambda _: ())
-    request = requests.submit(SubmitCommands, bytes(module.BATCH_BYTES + 1), requests.deadline(60.0))
-    while not request.future.done():
-        await asyncio.sleep(0)
-        now += 0.02
-        requests.handle_timeout(now)
-        for _, ticket in [each for each in on_the_way if each[0] <= now < each[0] + 0.02]:
-            if are_late_ones_heard or ticket == on_the_way[-1][1]:
-                requests.receive("a", CommandResults(ticket, [b"done"]))
-    assert await request.future == b"done"
-    requests.handle_timeout(now)
-    assert requests.late == {}
-    return request.sent, now
-
-
-def test_what_takes_longer_than_an_attempt_is_answered_and_not_sent_each_second() -> None:
-    """A large value over a slow line. Ablation: answers to what was repeated do not count."""
-    sent, answered_s = asyncio.run(_asked_over_a_slow_line(10.0, True))
-    assert sent == 4  # at 0, 1, 3 and 7 s
-    assert answered_s < 10.1
-    _, answered_s = asyncio.run(_asked_over_a_slow_line(2.0, False))
-    assert answered_s > 5.9
-    with pytest.raises(MinorityPartition):
-        asyncio.run(_asked_over_a_slow_line(10.0, False))
-
-
 async def _answered_after_the_leader_stopped(size: int) -> float:
     """``a`` leads and is stalled; ``b`` takes it for the leader until it leads itself, after 1.5 s."""
     now = 0.0
     loop = asyncio.get_running_loop()
 
     def send(node_id: str, message: MemberRequest) -> None:
-        assert isinstance(message, SubmitCommands)
         if node_id == "b":
             leads = now >= 1.5
             answer = CommandResults(message.ticket, [b"done"]) if leads else NotLeader(message.ticket, "a", ["a", "b"])
@@ -211,9 +173,9 @@ async def _answered_after_the_leader_stopped(size: int) -> float:
     return now
 
 
-def test_only_large_requests_wait_longer_for_a_leader_that_may_be_stalled() -> None:
+def test_small_and_large_requests_soon_leave_a_stalled_leader() -> None:
     assert asyncio.run(_answered_after_the_leader_stopped(100)) < 2.1
-    assert asyncio.run(_answered_after_the_leader_stopped(module.BATCH_BYTES + 1)) > 2.9
+    assert asyncio.run(_answered_after_the_leader_stopped(module.BATCH_BYTES + 1)) < 2.2
 
 
 def _event(revision: int) -> KeyValue:

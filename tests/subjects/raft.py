@@ -10,6 +10,7 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.state.protocol.kv_codec import encode_raft
 from zmesh.state.protocol.raft import (
     Apply,
     ChangeResult,
@@ -178,8 +179,14 @@ def _nothing(_is_committed: bool) -> None:
 
 GROUP_ID: Final = b"simulated"
 PAUSES_S: Final = (0.02, 0.1, 0.5)  # between two actions of a user
+LARGE_BYTES: Final = 600  # of a large value: as in a real store, it exceeds a message, and a few fill the window
 PATIENT: Final = RaftSettings(
-    snapshot_entries=60, kept_entries=10, behind_entries=20, window_messages=8, append_bytes=200
+    snapshot_entries=60,
+    kept_entries=10,
+    behind_entries=20,
+    window_messages=8,
+    append_bytes=200,
+    window_bytes=3 * LARGE_BYTES,
 )
 HASTY: Final = replace(PATIENT, election_timeout_s=(0.2, 0.3), heartbeat_s=0.05)  # more elections, and at once
 
@@ -285,6 +292,8 @@ class RaftProcess(Process):
     def _write(self) -> None:
         name = self._ask()
         commands = [f"{name}/{number}".encode() for number in range(self._rng.choice((1, 1, 2, 8, 20)))]
+        if self._count % 5 == 0:
+            commands[:4] = [command.ljust(LARGE_BYTES) for command in commands[:4]]
         indexes, effects = self.machine.propose(self.host.now, commands)
         if indexes:
             self._writes[indexes[-1]] = (self.machine.status(self.host.now).term, name)
@@ -305,12 +314,12 @@ class RaftProcess(Process):
             self.save_snapshot()
 
     def _send(self, effect: Send) -> None:
-        to, message = effect
+        to, message, _ = effect
         if isinstance(message, VoteRequest) and not message.is_pre_vote:
             self.host.observe(Voted(message.term, self.host.name))
         elif isinstance(message, VoteAnswer) and message.is_granted and not message.is_pre_vote:
             self.host.observe(Voted(message.term, to))
-        self.host.send(to, message)
+        self.host.send(to, message, len(encode_raft(message)))
 
     def _persist(self, effect: Persist) -> None:
         self.host.observe(effect)
@@ -608,6 +617,7 @@ class RaftSubject(Subject):
             Draw("duplicate", -1, (1.0, 5.0), (0.05, 0.5)),
             Draw("reorder", -1, (1.0, 5.0), (0.01, 0.5)),
             Draw("delay", -1, (1.0, 5.0), (0.01, 0.1)),
+            Draw("throttle", -1, (1.0, 5.0), (2000.0, 20_000.0)),
             Draw("drift", 1, (1.0, 10.0), (0.5, 2.0)),
             Draw("step_wall", 1, amount=(-60.0, 60.0)),
             Draw("disk_full", 1, (0.1, 5.0), (0.0, 2000.0)),

@@ -12,6 +12,7 @@ docs/design/10-shared-state.md the design.
 - ``consistency``: how each consistency level reads and writes
 - ``large_values``: writes the large values of jobs and actors in chunks, and deletes unused chunks
 - ``channel``: messages between the stores of different nodes
+- ``flow_control``: limits the large values in flight between the Raft store and its clients
 - ``storage``: what the stores need from a node's home directory
 - ``lazy_start``: loads the stores on first use, so that short programs start quickly
 - ``backup``: backup and restore of the stores' files

@@ -2,7 +2,7 @@
 
 An urgent message is sent at once, even beyond the link's credit: it is small, and a caller waits for it. Other messages
 are sent in order, when the link has room. So are larger urgent ones while the path is congested, so that a burst of
-writes does not delay heartbeats and leases.
+writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the Raft log.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -24,6 +25,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup
 
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
 SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
+LOG_STREAM: Final = -1  # Raft's entries and snapshots; the stream of a watch is its number
 
 
 class Service(enum.IntEnum):
@@ -43,13 +45,23 @@ class _StateQueue:
         self.link = link
         self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
         self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
-        self.messages: deque[bytes] = deque()
+        # The messages of each stream, and whether they are urgent. A message stays here until all of it is sent.
+        self.streams: dict[int, deque[tuple[bytes, bool]]] = {}
         self.queued_bytes = 0
-        self.is_busy = False
-        self.accepted = 0  # how many messages were queued
-        self.finished = 0  # how many of them have left the queue
-        self.last_urgent = 0  # the number of the last urgent one
-        self.last_of: dict[int, int] = {}  # by stream: the number of its last queued message
+        self.urgent_count = 0
+
+    def remove(self, stream: int, index: int) -> None:
+        data, is_urgent = self.streams[stream][index]
+        del self.streams[stream][index]
+        self.queued_bytes -= len(data)
+        if is_urgent:
+            self.urgent_count -= 1
+
+    def drop_waiting(self) -> None:
+        """Keep only the first message of each stream, which may be partly sent."""
+        for stream, messages in self.streams.items():
+            while len(messages) > 1:
+                self.remove(stream, -1)
 
 
 def _may_overdraw(link: Link, size: int) -> bool:
@@ -93,18 +105,32 @@ class Channel:
         is_stale = is_raft and queue.link.is_seeking
         if queue.link.closed is not None or self._is_leaving or is_stale:
             return
-        has_room = not queue.is_busy and len(data) <= INLINE_BYTES and queue.link.budget > 0
-        is_next = queue.last_of.get(stream, 0) <= queue.finished
+        has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0
+        is_next = not stream or stream not in queue.streams
         if has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
             queue.link.append(queue.route, data)
             if is_raft:  # it has gathered its entries, and the other disk must not wait for this one
                 queue.link.flush_soonest()
+        elif queue.queued_bytes + len(data) > MAX_QUEUED_BYTES:
+            queue.drop_waiting()
+            self._runtime.loop.call_soon(self._report_lost, node_id)
         else:
-            self._enqueue(node_id, queue, data)
+            if not queue.streams:
+                self._runtime.tasks.spawn(self._drain(queue))
+            queue.streams.setdefault(stream, deque()).append((data, is_urgent))
+            queue.queued_bytes += len(data)
             if is_urgent:
-                queue.last_urgent = queue.accepted
-            if stream:
-                queue.last_of[stream] = queue.accepted
+                queue.urgent_count += 1
+
+    def queued_bytes(self, node_id: str) -> int:
+        """How many bytes wait for room on the link to a node."""
+        return self._queues[node_id].queued_bytes if node_id in self._queues else 0
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a large message is on its way to or from any node."""
+        links = (queue.link for queue in self._queues.values() if queue.link.is_reachable)
+        return any(link.sending.in_flight_bytes > SMALL_BYTES or link.inbound.reassembly.held_bytes for link in links)
 
     def _queue_to(self, node_id: str) -> _StateQueue:
         link = self._link_to(node_id)  # first, since a new link can end the queue
@@ -115,37 +141,20 @@ class Channel:
             queue = self._queues[node_id] = _StateQueue(link)
         return queue
 
-    def _enqueue(self, node_id: str, queue: _StateQueue, data: bytes) -> None:
-        if queue.queued_bytes + len(data) > MAX_QUEUED_BYTES:
-            queue.finished += len(queue.messages)
-            queue.messages.clear()
-            queue.queued_bytes = 0
-            self._runtime.loop.call_soon(self._report_lost, node_id)
-            return
-        queue.messages.append(data)
-        queue.accepted += 1
-        queue.queued_bytes += len(data)
-        if not queue.is_busy:
-            queue.is_busy = True
-            self._runtime.tasks.spawn(self._drain(queue))
-
     async def _drain(self, queue: _StateQueue) -> None:
-        try:
-            while queue.messages:
-                data = queue.messages.popleft()
-                queue.queued_bytes -= len(data)
-                route = queue.urgent_route if queue.last_urgent > queue.finished else queue.route
+        with suppress(PeerLost):  # the next tick reports the loss
+            while queue.streams:
+                stream = next(iter(queue.streams))
+                data, _ = queue.streams[stream][0]
+                route = queue.urgent_route if queue.urgent_count else queue.route
                 if len(data) > INLINE_BYTES:
                     await queue.link.send_large(route, data)
                 else:
                     await queue.link.wait_for_room(len(data), max(route.priority, MessagePriority.NORMAL))
                     queue.link.append(route, data)
-                queue.finished += 1
-            queue.last_of.clear()
-        except PeerLost:
-            queue.messages.clear()  # the next tick reports the loss
-        finally:
-            queue.is_busy = False
+                queue.remove(stream, 0)
+                if waiting := queue.streams.pop(stream):
+                    queue.streams[stream] = waiting
 
     def receive(self, outbox: Outbox, group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """The ``RecordReceiver`` of STATE records."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
@@ -11,6 +12,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
 RESTARTS: Final = Backoff(0.1, 10.0)
+TIMER_RESOLUTION_S: Final = 0.001  # of uvloop
 HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so long
 
 
@@ -114,3 +116,23 @@ class Tasks:
             task.result()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - whatever it is, it is reported
             self.failed(task.get_name().removeprefix("zmesh "), error)
+
+
+@asynccontextmanager
+async def sliding_timeout(remaining_s: Callable[[], float]) -> AsyncIterator[None]:
+    """Like ``asyncio.timeout``, for a deadline that progress postpones: ``remaining_s`` is asked again at its end."""
+    loop = asyncio.get_running_loop()
+
+    def check() -> None:
+        nonlocal timer
+        if remaining_s() > TIMER_RESOLUTION_S:
+            timer = loop.call_later(remaining_s(), check)
+        else:
+            timeout.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_later(remaining_s(), check)
+        try:
+            yield
+        finally:
+            timer.cancel()

@@ -188,11 +188,19 @@ _Parts = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_COMMANDS)]
 _Leases = Annotated[list[Number], Meta(max_length=MAX_COMMANDS)]
 
 
+# The values of ``flow``. Earlier versions send none, and ignore it.
+MAY_DEFER: Final = 1  # a large result may be replaced by ``DEFERRED`` and its size in decimal digits
+ASKS_PROGRESS: Final = 2  # the result may be replaced by ``TRANSFERRING``
+DEFERRED: Final = b"\xc1"  # MessagePack never uses this byte
+TRANSFERRING: Final = b""  # the leader is sending or receiving a large message
+
+
 class SubmitCommands(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Append these commands to the log, in order. The answer is ``CommandResults`` with the same ticket."""
 
     ticket: Number
     commands: _Parts
+    flow: int = 0
 
 
 class SubmitReads(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -200,6 +208,7 @@ class SubmitReads(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1)
 
     ticket: Number
     reads: _Parts
+    flow: int = 0
 
 
 class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):

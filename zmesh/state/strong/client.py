@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -13,10 +15,16 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.config import nearest
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.process.tasks import sliding_timeout
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.state.api.timeouts import TIMEOUT_S, DefaultTimeout
+from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
 from zmesh.state.protocol.kv_codec import (
+    ASKS_PROGRESS,
+    DEFERRED,
+    MAY_DEFER,
+    TRANSFERRING,
     WRITE_FAILED,
     CancelWatch,
     CommandResults,
@@ -114,6 +122,8 @@ class StrongClient(StrongStore):
         self._session: _Session | None = None
         self._opening = asyncio.Lock()
         self._slots = asyncio.Semaphore(IN_FLIGHT)
+        self._uploads = ByteWindow()
+        self._downloads = ByteWindow()
 
     @property
     def exists(self) -> bool:
@@ -161,8 +171,7 @@ class StrongClient(StrongStore):
         self._check(txn)
         if self.absence:
             await self._fail_for_absence()
-        request = self._requests.submit(SubmitReads, encode_command(txn), self._deadline(timeout_s))
-        result = decode_result(await request.future)
+        result, _ = await self._request(SubmitReads, encode_command(txn), self._deadline(timeout_s))
         if isinstance(result, TxnDone):
             return result
         raise unexpected(result)
@@ -175,7 +184,9 @@ class StrongClient(StrongStore):
         if self.absence:
             await self._fail_for_absence()
         deadline = self._deadline(timeout_s)
-        async with self._slots:
+        operations = (*command.then, *command.else_) if isinstance(command, Txn) else ()
+        size = sum([len(each.value) for each in operations if isinstance(each, Put)])
+        async with self._reserve(self._uploads, size, deadline) if size > LARGE_BYTES else nullcontext(), self._slots:
             while True:
                 session = await self._open_session(deadline)
                 result, sent = await self._execute_in(session, command, deadline)
@@ -199,17 +210,34 @@ class StrongClient(StrongStore):
         try:
             answered = next(iter(session.open))
             data = encode_command(SessionCommand(session.lease.lease_id, number, answered, command))
-            request = self._requests.submit(SubmitCommands, data, deadline)
-            return decode_result(await request.future), request.sent
+            return await self._request(SubmitCommands, data, deadline)
         finally:
             del session.open[number]
+
+    async def _request(self, kind: Submit, data: bytes, deadline: Deadline) -> tuple[Result, int]:
+        """Returns the result, and how often the request was sent. A deferred result is fetched when there is room."""
+        request = self._requests.submit(kind, data, deadline)
+        result = await request.future
+        if not (result.startswith(DEFERRED) and result[1:].isdigit()):
+            return decode_result(result), request.sent
+        async with self._reserve(self._downloads, int(result[1:]), deadline):
+            fetch = self._requests.submit(kind, data, deadline, has_large_result=True)
+            return decode_result(await fetch.future), request.sent + fetch.sent
+
+    @asynccontextmanager
+    async def _reserve(self, window: ByteWindow, size: int, deadline: Deadline) -> AsyncIterator[None]:
+        try:
+            async with window.reserve(size, partial(self._requests.remaining_s, deadline)):
+                yield
+        except TimeoutError:
+            raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _open_session(self, deadline: Deadline) -> _Session:
         session = self._session
         if session is not None and not session.is_over:
             return session
         try:
-            async with asyncio.timeout(self._requests.longest_wait_s(deadline)):
+            async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
                 await self._opening.acquire()  # its holder may have a longer timeout
         except TimeoutError:
             raise self._requests.timeout_error(is_sent=self._exists()) from None
@@ -500,7 +528,8 @@ async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> 
 # -- requests to the group ---------------------------------------------------------------------------------------------
 
 MAX_LATENCY_S: Final = 4.0  # limits how far slow answers stretch timeouts
-ATTEMPT: Final = Backoff(1.0)  # for an answer, before another member is asked; it doubles only for large requests
+ATTEMPT_S: Final = 1.0  # for an answer, before another member is asked
+MAX_TRANSFER_S: Final = 120.0  # for the answer of a leader that is making progress
 LOST_ATTEMPT_S: Final = 0.2  # the same for a member whose connection broke, if no other member is known
 RETRY: Final = Backoff(0.02, 0.2)  # between attempts while no leader is known
 NEVER: Final = float("inf")
@@ -508,10 +537,11 @@ DOUBTED_S: Final = 0.3  # how long to ignore other members that name a leader wh
 LISTED_S: Final = 5.0  # how long the registry may still list a member whose connection has broken
 BATCH_BYTES: Final = 48 * 1024  # keeps most messages within one small record
 FULL_S: Final = 2.0  # for voters to make room by a snapshot, before a write that does not fit fails
-LARGE_BYTES: Final = 4096  # a smaller command may only be waiting behind one that does not fit
+EMPTY_READ: Final = encode_command(Txn((), ()))
 BATCH_CALLS: Final = 1024
 UNKNOWN: Final = "if this was a write, it may or may not have taken effect"
 
+Submit = type[SubmitCommands | SubmitReads]
 MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | ManageGroup
 _Answers = asyncio.Queue[tuple[str, StrongMessage | NetworkError]]  # each with the member that was asked
 
@@ -528,6 +558,9 @@ class GroupRequests:
 
     Commands and reads of the same tick of the event loop are sent together. A command may arrive twice: the store
     recognises it by its number in its session.
+
+    A request that is only slow is not sent again. An *inquiry*, which is an empty read, looks for the leader in its
+    place. If that leader already has the request and is making progress, the wait continues.
     """
 
     def __init__(
@@ -558,16 +591,19 @@ class GroupRequests:
         self._is_store_starting = False
         self.store_started_at = -NEVER  # when a request last had to wait for that
         self._leader = ""
+        self._is_redirected = False  # another member has named that leader, which has not answered since
         self._tickets = count(1)
         self._attempts: dict[int, _Attempt] = {}
-        # by ticket: requests that were sent again, but which the late answer still resolves
+        # by ticket: overdue attempts, whose answers still count
         self.late: dict[int, _Attempt] = {}
-        self._collected: dict[type[SubmitCommands | SubmitReads], list[GroupRequest]] = {
+        self._collected: dict[Submit, list[GroupRequest]] = {
             SubmitCommands: [],
             SubmitReads: [],
         }
         self._questions: dict[int, _Question] = {}
         self.latency_s = 0.0  # of the leader's recent answers
+        self._progress_at = -NEVER  # when the leader was last seen to commit or to transfer data
+        self._inquiry_results: list[bytes] = []  # of the last inquiry; they contain the store's revision
         self._next_index = 0
         self._retry_s = RETRY.first_s
         # by node: when its connection broke; removed when the node is heard from again
@@ -586,17 +622,25 @@ class GroupRequests:
     @property
     def attempt_s(self) -> float:
         """How long to wait for a member. Repeating requests to a leader that is only slow would add to its load."""
-        return max(ATTEMPT.first_s, 2 * self.latency_s)
+        return max(ATTEMPT_S, 2 * self.latency_s)
 
     def longest_wait_s(self, deadline: Deadline) -> float:
-        return deadline.latest - self._clock()
+        return max(deadline.latest - self._clock(), self.remaining_s(deadline))
 
-    def submit(self, kind: type[SubmitCommands | SubmitReads], data: bytes, deadline: Deadline) -> GroupRequest:
+    def remaining_s(self, deadline: Deadline) -> float:
+        """A default timeout begins again when the store has started, and whenever it makes progress."""
+        at = max(deadline.at, min(deadline.latest, self.store_started_at + TIMEOUT_S))
+        if deadline.latest > deadline.at:
+            at = max(at, self._progress_at + max(TIMEOUT_S, 2 * self.attempt_s))
+        return at - self._clock()
+
+    def submit(self, kind: Submit, data: bytes, deadline: Deadline, *, has_large_result: bool = False) -> GroupRequest:
         """Send a command or read. Its ``future`` gets the result, or ``MinorityPartition``."""
         self.check_open()
         self._thread.check()
         request = GroupRequest(data, deadline, self._loop.create_future())
         request.is_call = True
+        request.is_large |= has_large_result
         if self._probe is not None:
             # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
             self._loop.call_soon(_fail_for_want_of_a_leader, request)
@@ -608,7 +652,7 @@ class GroupRequests:
         if self._is_closed is not None:
             raise type(self._is_closed)(*self._is_closed.args)
 
-    def _collect(self, request: GroupRequest, kind: type[SubmitCommands | SubmitReads]) -> GroupRequest:
+    def _collect(self, request: GroupRequest, kind: Submit) -> GroupRequest:
         if not any(self._collected.values()):
             self._loop.call_soon(self._send_collected)
         self._next_index += 1
@@ -622,23 +666,37 @@ class GroupRequests:
                 self._collected[kind] = []
                 self._attempt(requests, kind)
 
-    def _attempt(self, requests: list[GroupRequest], make: Callable[[int, list[bytes]], MemberRequest]) -> None:
+    def _attempt(self, requests: list[GroupRequest], make: Submit) -> None:
         waiting = self._unanswered_of(requests)
-        target = self._target(waiting[0].index + waiting[0].sent if waiting else 0)
+        target = self._target(waiting[0].index + waiting[0].attempts if waiting else 0)
         if not target:
             self._retry_later(waiting, make)
             return
+        large = [request for request in waiting if request.is_large]
+        small = [request for request in waiting if not request.is_large]
+        for group in (small, large):
+            rest = group
+            while rest:
+                batch = _first_batch(rest)
+                rest = rest[len(batch) :]
+                self._send_batch(target, batch, make)
+
+    def _send_batch(self, target: str, batch: list[GroupRequest], make: Submit) -> None:
         now = self._clock()
-        is_lost = self._is_lost(target, LISTED_S)
-        while waiting:
-            batch = _first_batch(waiting)
-            waiting = waiting[len(batch) :]
-            ticket = next(self._tickets)
-            until = now + (LOST_ATTEMPT_S if is_lost else max(batch[0].attempt_s, self.attempt_s))
-            self._attempts[ticket] = _Attempt(target, now, until, batch, make)
-            for request in batch:
+        ticket = next(self._tickets)
+        until = now + (LOST_ATTEMPT_S if self._is_lost(target, LISTED_S) else self.attempt_s)
+        may_not_lead = target != self._leader or self._is_redirected
+        is_inquiry = batch[0].ticket in self.late or (batch[0].is_large and may_not_lead)
+        self._attempts[ticket] = _Attempt(target, now, until, batch, make, is_inquiry)
+        for request in batch:
+            request.attempts += 1
+            if not is_inquiry:
                 request.sent += 1
-            self._send(target, make(ticket, [request.data for request in batch]))
+                request.ticket = ticket
+        if is_inquiry:
+            self._send(target, SubmitReads(ticket, [EMPTY_READ], ASKS_PROGRESS))
+        else:
+            self._send(target, make(ticket, [request.data for request in batch], 0 if batch[0].is_large else MAY_DEFER))
 
     def _unanswered_of(self, requests: list[GroupRequest]) -> list[GroupRequest]:
         now = self._clock()
@@ -650,18 +708,14 @@ class GroupRequests:
         for request in requests:
             if request.future.done():
                 continue
-            if self._is_closed is not None or self._has_expired(request.deadline, now):
+            if self._is_closed is not None or (now >= request.deadline.at and self.remaining_s(request.deadline) <= 0):
                 if self._probe is None and now - request.alone_since >= ELECTION_S and not self._is_store_starting:
                     self._seek_leader()
-                is_sent = request.sent > 0 or bool(self._leader)
+                is_sent = request.attempts > 0 or bool(self._leader)
                 request.future.set_exception(self.timeout_error(is_sent, request))
             elif not self._leader:
                 self._fail_without_majority(request, members)
         return [request for request in requests if not request.future.done()]
-
-    def _has_expired(self, deadline: Deadline, now: float) -> bool:
-        """A store that has just started gets a whole default timeout to elect a leader and answer."""
-        return now >= deadline.at and now >= min(deadline.latest, self.store_started_at + TIMEOUT_S)
 
     def timeout_error(self, is_sent: bool, request: GroupRequest | None = None) -> NetworkError:
         """The error for a call whose deadline has passed, with the most specific reason that is known."""
@@ -708,7 +762,7 @@ class GroupRequests:
     def _is_lost(self, node_id: str, within_s: float) -> bool:
         return node_id in self._lost and self._clock() - self._lost[node_id] < within_s
 
-    def _retry_later(self, requests: list[GroupRequest], make: Callable[[int, list[bytes]], MemberRequest]) -> None:
+    def _retry_later(self, requests: list[GroupRequest], make: Submit) -> None:
         if requests and self._is_closed is None:
             self._loop.call_later(self._retry_s, self._attempt, requests, make)
             self._retry_s = RETRY.longer(self._retry_s)
@@ -719,10 +773,7 @@ class GroupRequests:
         """Handle a member's answer."""
         self._lost.pop(node_id, None)
         if isinstance(message, CommandResults):
-            attempt = self._attempts.pop(message.ticket, None) or self.late.pop(message.ticket, None)
-            if attempt is not None:
-                self._leader_answered(node_id, attempt.sent_at)
-                _resolve(attempt.requests, message.results)
+            self._receive_results(node_id, message)
         elif isinstance(message, NotLeader):
             self._redirect(node_id, message)
         elif isinstance(message, StrongRefused) and message.ticket == WRITE_FAILED:
@@ -732,8 +783,44 @@ class GroupRequests:
         elif isinstance(message, LeasesRenewed | GroupDescription):
             self._answer_question(message.ticket, message)
 
+    def _receive_results(self, node_id: str, message: CommandResults) -> None:
+        is_late = message.ticket in self.late
+        attempt = (self.late if is_late else self._attempts).pop(message.ticket, None)
+        if attempt is None:
+            return
+        if not attempt.is_inquiry:
+            self._leader_answered(node_id, attempt.sent_at)
+            if attempt.make is SubmitCommands or attempt.requests[0].is_large:
+                self._progress_at = self._clock()
+            _resolve(attempt.requests, message.results)
+            return
+        self._leader = node_id
+        self._is_redirected = False
+        self.latency_s = min(max(self._clock() - attempt.sent_at, self.latency_s), MAX_LATENCY_S)
+        if message.results == [TRANSFERRING] or message.results != self._inquiry_results:
+            self._progress_at = self._clock()
+        self._inquiry_results = message.results
+        if not is_late:
+            self._wait_or_send(attempt.requests, attempt.make)
+
+    def _wait_or_send(self, requests: list[GroupRequest], make: Submit) -> None:
+        """Continue after an inquiry has found the leader. A small request is repeated if nothing explains its delay."""
+        now = self._clock()
+        first = requests[0]
+        sent = self.late.get(first.ticket)
+        is_slow = first.is_large or now - self._progress_at < self.attempt_s
+        if sent is not None and sent.node_id == self._leader and is_slow and now - sent.sent_at < MAX_TRANSFER_S:
+            self._attempts[first.ticket] = self.late.pop(first.ticket)._replace(until=now + ATTEMPT_S)
+            return
+        for request in requests:
+            request.ticket = 0
+            if sent is not None and now - sent.sent_at >= MAX_TRANSFER_S:
+                request.deadline = Deadline(request.deadline.at, request.deadline.at)
+        self._attempt(requests, make)
+
     def _leader_answered(self, node_id: str, sent_at: float) -> None:
         self._leader = node_id
+        self._is_redirected = False
         self._retry_s = RETRY.first_s
         self.latency_s = min(max(self._clock() - sent_at, self.latency_s / 2), MAX_LATENCY_S)
 
@@ -746,6 +833,7 @@ class GroupRequests:
 
     def _refused(self, message: StrongRefused) -> None:
         """Handle a refusal. It may concern one of several requests in the message, so send each of them alone."""
+        self.late.pop(message.ticket, None)
         attempt = self._attempts.pop(message.ticket, None)
         requests = [request for request in attempt.requests if not request.future.done()] if attempt is not None else []
         if attempt is not None and len(requests) > 1:
@@ -758,9 +846,11 @@ class GroupRequests:
     def _redirect(self, node_id: str, message: NotLeader) -> None:
         if message.leader and message.leader != node_id and not self._is_lost(message.leader, DOUBTED_S):
             self._leader = message.leader
+            self._is_redirected = True
         else:
             self._forget_leader(node_id)
         self._answer_question(message.ticket, message)
+        self.late.pop(message.ticket, None)
         failure = self._failures.pop(node_id, "")
         if (attempt := self._attempts.pop(message.ticket, None)) is not None:
             for request in attempt.requests:
@@ -794,6 +884,7 @@ class GroupRequests:
     def _ask_others(self, node_id: str) -> None:
         """Send the requests that a node may never answer to other members."""
         self._forget_leader(node_id)
+        self.late = {ticket: attempt for ticket, attempt in self.late.items() if attempt.node_id != node_id}
         for ticket in [ticket for ticket, attempt in self._attempts.items() if attempt.node_id == node_id]:
             attempt = self._attempts.pop(ticket)
             self._attempt(attempt.requests, attempt.make)
@@ -804,7 +895,7 @@ class GroupRequests:
 
     def ask_who_leads(self, timeout_s: float) -> asyncio.Future[bytes]:
         """Send an empty read. Members other than the leader answer with the names of the voters."""
-        request = GroupRequest(encode_command(Txn((), ())), self.deadline(timeout_s), self._loop.create_future())
+        request = GroupRequest(EMPTY_READ, self.deadline(timeout_s), self._loop.create_future())
         return self._collect(request, SubmitReads).future
 
     @property
@@ -815,7 +906,7 @@ class GroupRequests:
     def _seek_leader(self) -> None:
         """Send empty reads until a leader answers."""
         if self._is_closed is None:
-            self._probe = GroupRequest(encode_command(Txn((), ())), self.deadline(NEVER), self._loop.create_future())
+            self._probe = GroupRequest(EMPTY_READ, self.deadline(NEVER), self._loop.create_future())
             self._probe.future.add_done_callback(self._sought)
             self._collect(self._probe, SubmitReads)
 
@@ -893,9 +984,6 @@ class GroupRequests:
                 del self._attempts[ticket]
                 if waiting and not self._is_lost(attempt.node_id, LISTED_S):
                     self.late[ticket] = attempt
-                    for request in waiting:
-                        if len(request.data) > BATCH_BYTES:  # repeated copies of it would fill a slow link
-                            request.attempt_s = ATTEMPT.longer(request.attempt_s)
                 self._forget_leader(attempt.node_id)
                 self._attempt(waiting, attempt.make)
         return bool(self.late or self._attempts or self._probe)
@@ -918,14 +1006,14 @@ class GroupRequests:
 class GroupRequest:
     """A command or read without an answer yet.
 
-    ``sent`` counts the attempts. ``attempt_s`` is the timeout of the next one. ``missed`` has the members that know no
-    leader because they lack a majority, each with the voters that are gone. ``alone_since`` is the time when a member
-    first answered that there is no leader. ``failures`` has the members that cannot write, each with its reason.
+    ``sent`` counts the ``attempts`` that were no inquiries, and ``ticket`` is that of the last one. ``missed`` has the
+    members that know no leader because they lack a majority, each with the voters that are gone. ``alone_since`` is
+    when a member first answered that there is no leader. ``failures`` has the members that cannot write, and why.
     """
 
     __slots__ = (
         "alone_since",
-        "attempt_s",
+        "attempts",
         "data",
         "deadline",
         "failing_since",
@@ -933,8 +1021,10 @@ class GroupRequest:
         "future",
         "index",
         "is_call",
+        "is_large",
         "missed",
         "sent",
+        "ticket",
     )
 
     def __init__(self, data: bytes, deadline: Deadline, future: asyncio.Future[bytes]) -> None:
@@ -943,7 +1033,9 @@ class GroupRequest:
         self.future = future
         self.sent = 0
         self.index = 0
-        self.attempt_s = ATTEMPT.first_s
+        self.attempts = 0
+        self.ticket = 0
+        self.is_large = len(data) > LARGE_BYTES
         self.missed: dict[str, Sequence[str]] = {}
         self.failures: dict[str, str] = {}
         self.alone_since = NEVER
@@ -966,7 +1058,8 @@ class _Attempt(NamedTuple):
     sent_at: float
     until: float
     requests: list[GroupRequest]
-    make: Callable[[int, list[bytes]], MemberRequest]
+    make: Submit
+    is_inquiry: bool
 
 
 class _Question(NamedTuple):

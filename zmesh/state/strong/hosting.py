@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -174,7 +175,7 @@ class ReplicaHost:
         lifecycle = ReplicaLifecycle(
             replace(self._settings, own=name, storage=storage),
             storage,
-            lambda receiver, service, payload: self.send(name, receiver, service, payload),
+            partial(self.send, name),
             server,
             self._clock,
             self._incidents,
@@ -440,7 +441,7 @@ class ReplicaHost:
 
     # -- messages between members --------------------------------------------------------------------------------------
 
-    def send(self, sender: str, receiver: str, service: Service, payload: bytes) -> None:
+    def send(self, sender: str, receiver: str, service: Service, payload: bytes, stream: int = 0) -> None:
         """Send a message from a member that runs here to another member. It may be lost.
 
         Between two owners it has the form of earlier versions. Any other message names both members, and is not sent
@@ -454,10 +455,10 @@ class ReplicaHost:
             if host == self._own:
                 continue
             if sender == self._own and host == receiver:
-                self._channel.send(host, service, payload, is_urgent=True)
+                self._channel.send(host, service, payload, is_urgent=True, stream=stream)
             elif placement.supports_hosting(host):
                 data = encode_member_message(MemberMessage(sender, receiver, service, payload))
-                self._channel.send(host, Service.MEMBERS, data, is_urgent=True)
+                self._channel.send(host, Service.MEMBERS, data, is_urgent=True, stream=stream)
 
     def _receive_raft(self, node_id: str, payload: bytes) -> None:
         self.receive(node_id, MemberMessage(node_id, self._own, Service.RAFT, payload))

@@ -14,12 +14,14 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
 
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import JournalError, ProtocolViolation
+from zmesh.state.flow_control import LARGE_BYTES, WINDOW_BYTES, Reply
 from zmesh.state.protocol.kv_codec import (
     CancelWatch,
     CommandResults,
@@ -117,7 +119,7 @@ ELECTION: Final = (VoteRequest, VoteAnswer)
 class SendRaft(Protocol):
     """Sends an encoded message to a member. ``is_election``: it asks for a vote, or answers that."""
 
-    def __call__(self, node_id: str, data: bytes, *, is_election: bool) -> None: ...
+    def __call__(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool) -> None: ...
 
 
 class StoreSummary(NamedTuple):
@@ -291,7 +293,8 @@ class RaftReplica:
     def _send_message(self, effect: Send) -> None:
         if self._encoded[0] is not effect.message:
             self._encoded = effect.message, encode_raft(effect.message)
-        self._send(effect.to, self._encoded[1], is_election=type(effect.message) in ELECTION)
+        is_election = type(effect.message) in ELECTION
+        self._send(effect.to, self._encoded[1], is_election=is_election, is_ordered=effect.is_ordered)
 
     def _persist(self, effect: Persist) -> None:
         # A leader whose own write fails steps down. So entries that come again in the same term are on its disk, and
@@ -462,7 +465,11 @@ Readable = Callable[[bool], None]  # gets whether the store may answer in its pr
 
 
 class PendingRequests:
-    """Commands and reads that wait for Raft. Those of the same tick of the event loop go into the machine together."""
+    """Commands and reads that wait for Raft. Those of the same tick of the event loop go into the machine together.
+
+    Nothing overtakes an entry of the log. So large commands enter it only as fast as they are committed, and a lock
+    waits for one window of them, however many clients write.
+    """
 
     def __init__(
         self,
@@ -477,6 +484,8 @@ class PendingRequests:
         self._machine = machine
         self._perform = perform
         self._proposals: list[_Proposal] = []
+        self._large: deque[_Proposal] = deque()  # not yet admitted to the log
+        self._admitted_bytes = 0
         self._readers: list[Readable] = []
         self._batches: deque[_Batch] = deque()
         self._reads: deque[tuple[int, list[Readable]]] = deque()
@@ -484,8 +493,24 @@ class PendingRequests:
 
     def propose(self, payloads: list[bytes], settled: Settled) -> None:
         """Append commands to the log, which ``decode_request`` must have checked. ``settled`` gets their results."""
-        self._gather()
-        self._proposals.append(_Proposal(payloads, settled))
+        if max(map(len, payloads), default=0) > LARGE_BYTES:
+            self._large.append(_Proposal(payloads, settled))
+            self._admit_large()
+        else:
+            self._gather()
+            self._proposals.append(_Proposal(payloads, settled))
+
+    def _admit_large(self) -> None:
+        while self._large and self._admitted_bytes < WINDOW_BYTES:
+            proposal = self._large.popleft()
+            self._admitted_bytes += sum(map(len, proposal.payloads))
+            self._gather()
+            self._proposals.append(_Proposal(proposal.payloads, partial(self._settle_large, proposal)))
+
+    def _settle_large(self, proposal: _Proposal, results: list[Result] | None) -> None:
+        self._admitted_bytes -= sum(map(len, proposal.payloads))
+        self._admit_large()
+        proposal.settled(results)
 
     def read(self, readable: Readable) -> None:
         """Confirm with the voters that this node still leads. The store then has everything acknowledged before."""
@@ -600,8 +625,6 @@ WRITES: Final = frozenset({Put, Delete})
 MAX_WATCHES: Final = 50_000  # of one node at one member: about 50 MB
 # how long there must be no leader before watches are moved to other members; most elections are shorter
 ALONE_S: Final = 2.0
-
-Reply = Callable[[StrongMessage], None]
 
 
 class StrongServer:

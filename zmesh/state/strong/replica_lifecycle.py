@@ -22,7 +22,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, KeystoreError
 from zmesh.messaging.protocol.frames import ReplicaState
-from zmesh.state.channel import Service
+from zmesh.state.channel import LOG_STREAM, Service
 from zmesh.state.protocol.kv_codec import (
     MemberDamaged,
     decode_raft,
@@ -96,7 +96,7 @@ class ReplicaLifecycle:
         self,
         settings: ReplicaSettings,
         storage: ReplicaStorage,
-        send: Callable[[str, Service, bytes], None],
+        send: Callable[[str, Service, bytes, int], None],
         server: StrongServer,
         clock: Callable[[], float],
         incidents: IncidentLog,
@@ -474,12 +474,12 @@ class ReplicaLifecycle:
             self._missed_until = self._clock() + MISSED_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
-        self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)))
+        self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), 0)
 
-    def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
+    def _send(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool = False) -> None:
         if self.replica is not None:
             data = self._histories.attach(node_id, data, self.replica, is_election=is_election)
-        self._send_to_member(node_id, Service.RAFT, data)
+        self._send_to_member(node_id, Service.RAFT, data, LOG_STREAM if is_ordered else 0)
 
     def peer_changed(self, node_id: str) -> None:
         """Send the histories with the next message to a node, which may be a new process."""

@@ -25,7 +25,9 @@ from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Channel, Service
+from zmesh.state.flow_control import Reply, WatchSender, send_results
 from zmesh.state.protocol.kv_codec import (
+    MAY_DEFER,
     WRITE_FAILED,
     CancelWatch,
     CommandResults,
@@ -343,7 +345,7 @@ class StrongService:
             self._loop.call_soon(self._receive, node_id, message)
         else:
             # changes must arrive in order, or some would be missed
-            stream = message.watch if isinstance(message, KeyEvents) else 0
+            stream = message.watch if isinstance(message, KeyEvents | WatchBroken) else 0
             self._channel.send(node_id, Service.STRONG, encode_strong(message), is_urgent=True, stream=stream)
 
     def _receive_from(self, node_id: str, payload: bytes) -> None:
@@ -364,9 +366,14 @@ class StrongService:
             self._answer_as_non_member(node_id, message)
 
     def _serve(self, node_id: str, message: StrongMessage, primary: HostedReplica) -> None:
-        reply = partial(self._answer, node_id)
+        reply: Reply = partial(self._answer, node_id)
         if isinstance(message, RenewLeases):
             message = self._access_check.renewable(node_id, message)
+        elif isinstance(message, SubmitCommands | SubmitReads) and (node_id != self._own or message.flow != MAY_DEFER):
+            reply = partial(send_results, self._channel, node_id, message.flow, reply)
+        elif isinstance(message, WatchKeys) and node_id != self._own:
+            cancel = partial(primary.server.receive, node_id, CancelWatch(message.watch), reply)
+            reply = WatchSender(self._channel, node_id, reply, cancel).send
         for other in self._host.hosted.values():
             if other is primary or other.lifecycle.replica is None:
                 continue

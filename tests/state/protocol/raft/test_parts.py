@@ -15,6 +15,7 @@ from zmesh.state.protocol.raft import (
     EntryBatch,
     EntryKind,
     HardState,
+    RaftSettings,
     Send,
     TimeoutNow,
     count_entries,
@@ -216,16 +217,18 @@ def test_what_a_follower_has_does_not_become_less() -> None:
 
 def test_only_so_many_messages_are_sent_without_an_answer() -> None:
     peer = Peer("b", 0.0, 1, 1)
-    assert peer.has_room(3)
-    peer.sent(2)
-    assert not peer.has_room(3), "while it is probed there is one"
+    assert peer.has_room(RaftSettings(window_messages=3))
+    peer.sent(2, 100)
+    assert not peer.has_room(RaftSettings(window_messages=3)), "while it is probed there is one"
     peer.matched(1)
     for end in (3, 4, 5):
-        assert peer.has_room(3)
-        peer.sent(end)
-    assert not peer.has_room(3)
+        assert peer.has_room(RaftSettings(window_messages=3))
+        peer.sent(end, 100)
+    assert not peer.has_room(RaftSettings(window_messages=3))
     peer.matched(2)
-    assert peer.has_room(3)
+    assert peer.has_room(RaftSettings(window_messages=3))
+    assert peer.has_room(RaftSettings(window_bytes=201))
+    assert not peer.has_room(RaftSettings(window_bytes=200))
 
 
 # -- members -----------------------------------------------------------------------------------------------------------

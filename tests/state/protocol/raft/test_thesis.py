@@ -34,6 +34,7 @@ from zmesh.state.protocol.raft import (
     VoteAnswer,
     VoteRequest,
 )
+from zmesh.state.protocol.raft.leader import NO_PIECE
 
 SMALL = RaftSettings(snapshot_entries=5, kept_entries=0)
 
@@ -456,7 +457,7 @@ def test_a_snapshot_continues_with_the_piece_that_was_lost() -> None:
         group.now += group.settings.heartbeat_s
         group.time_out("a")
         group.run(arrives)
-    assert list(dict.fromkeys(sent)) == [0, 1, 2, 3]
+    assert list(dict.fromkeys(sent)) == [0, 1, 2, NO_PIECE, 3]
     assert sent.count(0) == sent.count(1) == 1
     assert group.members["c"].applied == group.members["a"].applied
 

@@ -14,15 +14,18 @@ from zmesh.state.protocol.raft.messages import (
     EntryKind,
     PeerStatus,
     PieceStored,
+    RaftSettings,
     ReadPiece,
     ReadsReady,
     Rejected,
+    Send,
     SnapshotPiece,
     SnapshotPoint,
     TimeoutNow,
 )
 
 LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody to send heartbeats to
+NO_PIECE: Final = 1 << 62  # no snapshot has this piece, so a follower answers with the number that it needs
 NEVER: Final = float("-inf")  # a time for events that have not happened
 
 
@@ -167,15 +170,18 @@ class Leader:
         state = self.state
         log = self.state.log
         last = self._released if peer.is_spare else log.last_index
-        while peer.next <= last and peer.has_room(state.settings.window_messages):
+        while peer.next <= last and peer.has_room(state.settings):
             if peer.next <= log.base_index:
-                peer.send_snapshot(state.snapshot)
                 self._continue_snapshot(peer.heard_at, peer)
                 return
             message, end = self._append_from(peer.next)
-            peer.sent(end)
-            peer.commit = message.commit
-            state.send(peer.name, message)
+            size = sum([sum(map(len, batch.payloads)) for batch in message.batches])
+            peer.sent(end, size)
+            if peer.state is PeerState.PROBE and size > state.settings.append_bytes:
+                self._send_position(peer)  # A probe may be rejected, so it carries no large entry.
+            else:
+                peer.commit = message.commit
+                state.effects.append(Send(peer.name, message, is_ordered=True))
 
     def _append_from(self, first: int) -> tuple[Append, int]:
         """A message with entries from ``first`` on, and the index after them. Peers at the same index share one."""
@@ -206,28 +212,38 @@ class Leader:
             if peer.state is PeerState.REPLICATE and peer.next <= self.state.log.base_index:
                 peer.probe(peer.match + 1)  # it was away for long, and its window would never open again
             self._send_heartbeat(peer)
+            if peer.in_flight:
+                self._send_position(peer)
             if peer.state is PeerState.SNAPSHOT:
                 self._continue_snapshot(now, peer)
 
     def _send_heartbeat(self, peer: Peer) -> None:
-        """Send a heartbeat. The peer rejects it if an earlier message was lost."""
+        """Send a heartbeat. It may overtake the entries in flight, so it names none of them."""
+        if peer.in_flight:
+            self.state.send(peer.name, self._empty_append(peer, peer.match))
+        else:
+            self._send_position(peer)
+
+    def _send_position(self, peer: Peer) -> None:
+        """Name the last entry that was sent, behind those in flight. The peer rejects this if any was lost."""
+        peer.commit = self.state.commit
+        self.state.effects.append(Send(peer.name, self._empty_append(peer, peer.next - 1), bool(peer.in_flight)))
+
+    def _empty_append(self, peer: Peer, previous: int) -> Append:
         state = self.state
-        log = self.state.log
-        previous = peer.next - 1
-        term = log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
+        term = state.log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
         if term is None:
             # every log has this entry
             previous = 0
             term = 0
-        peer.commit = state.commit
-        state.send(peer.name, Append(state.group_id, state.term, self.round, previous, term, state.commit, ()))
+        return Append(state.group_id, state.term, self.round, previous, term, state.commit, ())
 
     def _send_commit(self) -> None:
         """Send the commit index to peers that have not received it with entries, even if they are still writing."""
         for peer in self.peers.values():
             sent = peer.next - 1 if peer.state is PeerState.REPLICATE else peer.match
             if peer.commit < min(sent, self.state.commit):
-                self._send_heartbeat(peer)
+                self._send_position(peer)
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
@@ -277,13 +293,16 @@ class Leader:
         is_late = message.previous_index <= peer.match or (
             peer.state is PeerState.PROBE and message.previous_index != peer.next - 1
         )
-        if is_late or peer.state is PeerState.SNAPSHOT:
+        if is_late or message.round < peer.resend_round or peer.state is PeerState.SNAPSHOT:
             return
         shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
         if term > message.hint_term:  # the logs differ before this one begins: only the snapshot helps
             shared -= 1
         next_index = max(min(shared, message.hint_index), peer.match) + 1
         if next_index < peer.next:
+            if peer.in_flight:  # The peer will reject each of these messages too.
+                self.round += 1
+                peer.resend_round = self.round
             peer.probe(next_index)
             self._replicate_to(peer)
 
@@ -300,23 +319,32 @@ class Leader:
         state = self.state
         if peer is not None and peer.point == point and peer.piece == number:
             peer.piece_at = now
-            state.send(to, SnapshotPiece(state.group_id, state.term, self.round, point, number, is_last, data))
+            peer.piece_round = self.round
+            piece = SnapshotPiece(state.group_id, state.term, self.round, point, number, is_last, data)
+            state.effects.append(Send(to, piece, is_ordered=True))
 
     def piece_stored(self, now: float, peer: Peer, message: PieceStored) -> None:
-        """Send the next piece that the peer needs."""
-        if peer.point is not None and peer.point.index == message.index and peer.piece != message.next_number:
+        """Send the piece that the peer needs, unless that is still on its way."""
+        is_in_flight = message.next_number == peer.piece and message.round <= peer.piece_round
+        if peer.point is not None and peer.point.index == message.index and not is_in_flight:
             peer.piece = message.next_number
             self._read_piece(now, peer, peer.point)
 
     def _continue_snapshot(self, now: float, peer: Peer) -> None:
-        """Start again if there is a later snapshot. Repeat a piece that was not answered."""
-        if peer.point != self.state.snapshot:
-            peer.send_snapshot(self.state.snapshot)
-        if peer.point is not None and now - peer.piece_at >= self.state.settings.election_timeout_s[0]:
-            self._read_piece(now, peer, peer.point)
+        """Start again if there is a later snapshot. Ask whether an unanswered piece was lost, or is only slow."""
+        state = self.state
+        if peer.point != state.snapshot:
+            peer.send_snapshot(state.snapshot)
+            self._read_piece(now, peer, state.snapshot)
+        elif now - peer.piece_at >= state.settings.election_timeout_s[0]:
+            peer.piece_at = now
+            self.round += 1
+            question = SnapshotPiece(state.group_id, state.term, self.round, state.snapshot, NO_PIECE, False, b"")
+            state.effects.append(Send(peer.name, question, is_ordered=True))
 
     def _read_piece(self, now: float, peer: Peer, point: SnapshotPoint) -> None:
         peer.piece_at = now
+        peer.piece_round = self.round
         self.state.effects.append(ReadPiece(peer.name, point, peer.piece))
 
     # -- members -------------------------------------------------------------------------------------------------------
@@ -460,6 +488,7 @@ class Peer:
         "first_round",
         "heard_at",
         "in_flight",
+        "in_flight_bytes",
         "is_probed",
         "is_spare",
         "leaves_at",
@@ -468,7 +497,9 @@ class Peer:
         "next",
         "piece",
         "piece_at",
+        "piece_round",
         "point",
+        "resend_round",
         "round",
         "state",
     )
@@ -485,22 +516,26 @@ class Peer:
         self.state = PeerState.PROBE
         self.is_probed = False  # a message is unanswered
         self.is_spare = False  # a majority does not need it, so new commands may wait for it
-        self.in_flight: deque[int] = deque()  # the last index of each message with entries
+        self.in_flight: deque[tuple[int, int]] = deque()  # the last index and the size of each message with entries
+        self.in_flight_bytes = 0
+        self.resend_round = 0  # rejections of earlier rounds concern entries that were already sent again
         self.point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
         self.piece = 0  # its next piece,
-        self.piece_at = 0.0  # and when that was last sent
+        self.piece_at = 0.0  # when that was last sent or asked about,
+        self.piece_round = 0  # and the round in which it was sent
         self.leaves_at: float | None = None  # it is no longer a member, and gets the log until then
 
-    def has_room(self, window: int) -> bool:
+    def has_room(self, settings: RaftSettings) -> bool:
         """Whether entries may be sent to it now."""
         if self.state is PeerState.REPLICATE:
-            return len(self.in_flight) < window
+            return len(self.in_flight) < settings.window_messages and self.in_flight_bytes < settings.window_bytes
         return self.state is PeerState.PROBE and not self.is_probed
 
-    def sent(self, end: int) -> None:
+    def sent(self, end: int, size: int) -> None:
         """Record that entries up to ``end`` (exclusive) were sent."""
         if self.state is PeerState.REPLICATE:
-            self.in_flight.append(end - 1)
+            self.in_flight.append((end - 1, size))
+            self.in_flight_bytes += size
             self.next = end
         else:
             self.is_probed = True
@@ -510,8 +545,8 @@ class Peer:
         is_new = match > self.match
         if is_new:
             self.match = match
-            while self.in_flight and self.in_flight[0] <= match:
-                self.in_flight.popleft()
+            while self.in_flight and self.in_flight[0][0] <= match:
+                self.in_flight_bytes -= self.in_flight.popleft()[1]
         has_snapshot = self.state is PeerState.SNAPSHOT and self.point is not None and match >= self.point.index
         if self.state is PeerState.PROBE or has_snapshot:
             self._become(PeerState.REPLICATE, self.match + 1)
@@ -527,7 +562,6 @@ class Peer:
         self._become(PeerState.SNAPSHOT, point.index + 1)
         self.point = point
         self.piece = 0
-        self.piece_at = NEVER
 
     def _become(self, state: PeerState, next_index: int) -> None:
         self.state = state
@@ -535,6 +569,7 @@ class Peer:
         self.is_probed = False
         self.point = None
         self.in_flight.clear()
+        self.in_flight_bytes = 0
 
 
 class PendingReads:

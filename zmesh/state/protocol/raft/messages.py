@@ -281,6 +281,7 @@ class Send(NamedTuple):
 
     to: str
     message: RaftMessage
+    is_ordered: bool = False  # if it overtook an earlier ordered message, that one would be taken for lost
 
 
 class Persist(NamedTuple):
@@ -400,6 +401,7 @@ class RaftSettings(Struct, frozen=True):
     disk_retry_s: float = 0.1  # after a failed write
     append_bytes: int = 63 * KIB  # of entries in one message, with their headers: one frame of the data plane
     window_messages: int = 64  # with entries, sent to one follower and unanswered
+    window_bytes: int = 2 * KIB * KIB  # in those messages; well below what the channel queues for one node
     max_uncommitted_bytes: int = 64 * KIB * KIB  # beyond this the leader accepts no proposals
     snapshot_entries: int = 10_000  # applied since the last snapshot, before the next one
     snapshot_bytes: int = 64 * KIB * KIB

@@ -518,7 +518,7 @@ class Follower:
         previous = message.previous_index
         if previous > log.base_index and log.term_at(previous) != message.previous_term:
             hint = log.find_conflict_by_term(previous, message.previous_term)
-            state.send(self.leader, Rejected(state.group_id, state.term, self._round, previous, *hint))
+            state.send(self.leader, Rejected(state.group_id, state.term, message.round, previous, *hint))
             return
         first = previous + 1
         for batch in message.batches:

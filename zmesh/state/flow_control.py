@@ -1,0 +1,105 @@
+"""Flow control between the Raft store and its clients (docs/spec/12-shared-state.md).
+
+Large data waits at its source, and not in the queue of a link, where it would delay leases and locks. Writes wait in
+the client's ``ByteWindow``. Results and changes stay in the store until the client asks for them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from zmesh.base.limits import KIB, MIB
+from zmesh.base.process.tasks import sliding_timeout
+from zmesh.state.channel import Channel
+from zmesh.state.protocol.kv_codec import (
+    ASKS_PROGRESS,
+    DEFERRED,
+    MAY_DEFER,
+    TRANSFERRING,
+    CommandResults,
+    KeyEvents,
+    StrongMessage,
+    WatchBroken,
+)
+
+LARGE_BYTES: Final = 4 * KIB  # smaller commands, results and changes are never held back
+WINDOW_BYTES: Final = MIB  # two of the largest values: one is sent while the other is stored
+WATCH_WINDOW_BYTES: Final = 4 * MIB  # larger, because a client pauses before it resumes a watch
+
+Reply = Callable[[StrongMessage], None]
+
+
+class ByteWindow:
+    """Limits the bytes in flight to ``WINDOW_BYTES`` plus one request. Callers are admitted in order."""
+
+    def __init__(self) -> None:
+        self._used_bytes = 0
+        self._turn = asyncio.Lock()
+        self._released = asyncio.Event()
+
+    @asynccontextmanager
+    async def reserve(self, size: int, remaining_s: Callable[[], float]) -> AsyncIterator[None]:
+        """Wait for room, and occupy it during the block. Raises ``TimeoutError`` if no time remains for waiting."""
+        async with sliding_timeout(remaining_s), self._turn:
+            while self._used_bytes >= WINDOW_BYTES:
+                self._released.clear()
+                await self._released.wait()
+        self._used_bytes += size
+        try:
+            yield
+        finally:
+            self._used_bytes -= size
+            self._released.set()
+
+
+def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, message: StrongMessage) -> None:
+    """Answer a request as its ``flow`` allows. Large results for which the link has no room are deferred."""
+    if isinstance(message, CommandResults) and flow == ASKS_PROGRESS and channel.is_transferring:
+        message = CommandResults(message.ticket, [TRANSFERRING])
+    elif isinstance(message, CommandResults) and flow == MAY_DEFER:
+        room = WINDOW_BYTES - channel.queued_bytes(node_id)
+        results = []
+        for result in message.results:
+            results.append(result if room > 0 or len(result) <= LARGE_BYTES else b"%s%d" % (DEFERRED, len(result)))
+            room -= len(result)
+        message = CommandResults(message.ticket, results)
+    reply(message)
+
+
+class WatchSender:
+    """Sends the changes of one watch until the link is full, and then ends the watch, which its client resumes."""
+
+    def __init__(self, channel: Channel, node_id: str, reply: Reply, cancel: Callable[[], None]) -> None:
+        self._channel = channel
+        self._node_id = node_id
+        self._reply = reply
+        self._cancel = cancel
+        self._is_confirmed = False
+        self._has_ended = False
+
+    def send(self, message: StrongMessage) -> None:
+        if self._has_ended:
+            self._cancel()
+        elif isinstance(message, KeyEvents) and sum(len(event.value) for event in message.events) > LARGE_BYTES:
+            self._send_large(message)
+        else:
+            self._reply(message)
+        self._is_confirmed = True
+
+    def _send_large(self, message: KeyEvents) -> None:
+        if not self._is_confirmed:  # Without a quick answer, the client would ask another member for the same changes.
+            self._reply(KeyEvents(message.watch, 0, []))
+        room = WATCH_WINDOW_BYTES - self._channel.queued_bytes(self._node_id)
+        revision = 0
+        for index, event in enumerate(message.events):
+            if room <= 0 and event.mod_revision != revision:
+                self._has_ended = True
+                self._reply(KeyEvents(message.watch, event.mod_revision - 1, message.events[:index]))
+                self._reply(WatchBroken(message.watch, 0))
+                return
+            revision = event.mod_revision
+            room -= len(event.value)
+        self._reply(message)
