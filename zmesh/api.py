@@ -135,6 +135,7 @@ if TYPE_CHECKING:
     from zmesh.state.api.shared_state import SharedKey, SharedState
     from zmesh.state.api.strong_keys import Fence, StrongValue, Transaction
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
+    from zmesh.state.budget import StoreUsage
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
     from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
@@ -307,6 +308,7 @@ __all__ = [
     "Statistics",
     "StepCaller",
     "StoreRecovery",
+    "StoreUsage",
     "StoredDeadLetters",
     "Stream",
     "StrongMember",

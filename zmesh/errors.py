@@ -23,7 +23,7 @@
     │   ├── LockLost                a write depends on a lock that is no longer held
     │   ├── ConcurrentWrites        several values of a key were written at the same time
     │   ├── MailboxFull             the agent's mailbox was full, and the message was dropped
-    │   ├── BacklogFull             the function has too many unfinished jobs, and this one was not stored
+    │   ├── BacklogFull             the function's queue or the store is full, and the job was not stored
     │   ├── JobCancelled            somebody has cancelled the job
     │   ├── HandlerFailed           the remote handler raised; has the error's name and text
     │   ├── MessageFailed           a message was not handled and never will be; has the cause
@@ -169,7 +169,7 @@ class RequestTimeout(PeerError):
 
 
 class MinorityPartition(PeerError):
-    """Too few nodes could be reached for the consistency level. Try again when they are back.
+    """Too few nodes could be reached for the consistency level, or the store is full. Try again later.
 
     A write may have been made. Keys with weaker levels still work (docs/reference/state.md).
     """
@@ -205,7 +205,7 @@ class MailboxFull(PeerError):
 
 
 class BacklogFull(PeerError):
-    """The function has too many unfinished jobs, so the new job was not stored."""
+    """The function's queue or the whole store is full, so the new job was not stored."""
 
 
 class JobCancelled(PeerError):

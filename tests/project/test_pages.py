@@ -119,6 +119,7 @@ OPTIONS_OF_OTHERS = {
     ),
     *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
     "--client-cert-auth",
+    "--quota-backend-bytes",
     *("--prefix", "--zmesh-seeds", "--zmesh-first-seed"),
     *("--transport", "--header", "--url", "--bearer-token-env-var"),  # of assistants
     *("--preload", "--worker-class", "--threads", "--max-requests", "--path"),  # of gunicorn, and openapi-python-client

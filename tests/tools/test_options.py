@@ -43,6 +43,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "worker_memory_limit": ("1.5 GiB", '"1536m"', 1536 * 2**20),
     "preset": ("wan", '"wan"', "wan"),
     "log_level": ("debug", '"debug"', "debug"),
+    "store_limit_bytes": ("8GiB", '"8GiB"', 8 << 30),
     "durable_limit_bytes": ("1000000", "1000000", 1_000_000),
     "durable_inbox_limit_bytes": ("1000000", "1000000", 1_000_000),
     "durable_attempts": ("3", "3", 3),

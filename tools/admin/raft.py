@@ -19,9 +19,23 @@ if TYPE_CHECKING:
     )
 
 
-@network_command("raft status", "show the Raft leader and voters, and the replication lag of each")
+@network_command("raft status", "show the Raft leader and voters, and how full the store and the job queues are")
 async def raft_status(context: CommandContext) -> Reports:
-    yield _raft_report(await context.network.state.strong_status(timeout_s=context.timeout_s))
+    from zmesh.node.network import functions_of  # 'zmesh --help' does not import the library
+
+    network = context.network
+    report = Report("raft", ["this mesh uses etcd instead of the Raft store"], {})
+    if network.config.strong is None:
+        status = await network.state.strong_status(timeout_s=context.timeout_s)
+        report = _raft_report(status)
+        if status.absence or not status.voters:
+            yield report
+            return
+    usage = await network.state.strong_usage(timeout_s=context.timeout_s)
+    queues = await functions_of(network).jobs.queues()
+    lines = [*report.lines, f"the store uses {usage}"]
+    lines += [f"  the job queue of {name} uses {queue}" for name, queue in queues.items() if queue.used_bytes]
+    yield Report("raft", lines, {**report.fields, **msgspec.to_builtins({"usage": usage, "queues": queues})})
 
 
 @network_command("raft snapshot", "make all replicas write a snapshot and compact their logs")

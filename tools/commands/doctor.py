@@ -48,6 +48,7 @@ MIN_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
 PURPOSES: Final = ("handshakes", "heartbeats", "messages", "groups")
+OF_WHOLE_MESH: Final = ("store_full", "queue_full")  # kinds of problems that many nodes report alike
 AT_ONE_ADDRESS: Final = ("seed_unanswered", "nobody_answered", "foreign_mesh")  # kinds of incidents
 
 
@@ -172,7 +173,9 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     ):
         yield finding
     is_absent = store.advice == WITHOUT_STORE
-    for finding in (*await problems(network, is_store_absent=is_absent), *(() if is_absent else await jobs(network))):
+    # Counting the jobs comes first, because it makes this node notice a queue that is nearly full.
+    of_jobs = [] if is_absent else await jobs(network)
+    for finding in (*await problems(network, is_store_absent=is_absent), *of_jobs):
         yield finding
     for finding in await blocked_ports(network):
         yield finding
@@ -266,12 +269,14 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     activities = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     # ``strong_store`` says it for all nodes that lack the store together with this one.
     findings = [answer for answer in answers if isinstance(answer, Finding)]
-    findings += [
-        problem_finding(activity, problem)
-        for activity in activities
-        for problem in _deduplicated(activity.problems or ())
-        if not (is_store_absent and problem.kind == "strong_store_absent")
-    ]
+    shared: dict[tuple[str, str], Finding] = {}
+    for activity in activities:
+        for problem in _deduplicated(activity.problems or ()):
+            if problem.kind in OF_WHOLE_MESH:
+                shared.setdefault((problem.kind, problem.source), problem_finding(activity, problem))
+            elif not (is_store_absent and problem.kind == "strong_store_absent"):
+                findings.append(problem_finding(activity, problem))
+    findings += shared.values()
     up = {node.node_id for node in nodes}
     findings += [
         Finding(False, f"{agent.node_id}: agent {agent.agent_id} is failing its health check", "see its node's log")
@@ -420,7 +425,8 @@ async def strong_store(network: AgentNetwork) -> Finding:
     try:
         if network.config.strong is not None:
             await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
-            return Finding(True, "the etcd store is responding")
+            usage = await network.state.strong_usage(timeout_s=timeout_s)
+            return Finding(True, "the etcd store is responding", details=(f"it uses {usage}",))
         status = await network.state.strong_status(timeout_s=timeout_s)
     except NetworkError as error:
         return Finding(False, str(error).removesuffix("; nothing was changed"), WITHOUT_STORE)

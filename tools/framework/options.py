@@ -93,6 +93,7 @@ class NodeSettings(CommonSettings):
     http_key: str | None = None
     http_origin: tuple[str, ...] = ()
     zmq: str | None = None
+    store_limit_bytes: int | None = None
     durable_limit_bytes: int | None = None
     durable_inbox_limit_bytes: int | None = None
     durable_attempts: int | None = None
@@ -110,6 +111,7 @@ class NodeSettings(CommonSettings):
         # zero-argument super() does not work in a dataclass with slots before Python 3.14
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
         own["grace_period_s"] = self.grace_period_s
+        own["store_limit_bytes"] = self.store_limit_bytes
         own["hang_timeout_s"] = self.hang_timeout_s
         return CommonSettings.network_config(self).with_changes(
             node_id=self.name,

@@ -33,6 +33,7 @@ JOINED_LAST = ".joined"  # the file in the home directory with the name of the m
 ASIDE = ".aside-"  # part of the directory name of a mesh that was replaced by another one
 KIB = 1024
 MIB = 1024 * KIB
+DURABLE_LIMIT_BYTES = 1024 * MIB
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
 NAME_FORM = "1-63 of the letters A-Z and a-z, digits, '.', '_' and '-', and begin with a letter or digit"
 
@@ -118,7 +119,7 @@ class NetworkConfig:
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
     request_timeout_s: float = REQUEST_TIMEOUT_S  # for requests without a ``timeout_s``
     handler_concurrency: int = 1024  # how many handlers of an agent may run at a time; further messages wait
-    durable_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable outbox; when it is full, sends fail
+    durable_limit_bytes: int = _unless_set(DURABLE_LIMIT_BYTES)  # size of the durable outbox; when full, sends fail
     durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable inbox; when full, senders wait
     durable_attempts: int = _unless_set(10)  # delivery attempts before a durable message is dead-lettered
     durable_silence_s: float = _unless_set(86_400.0)  # an attempt fails after this long without progress
@@ -138,6 +139,8 @@ class NetworkConfig:
     grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
     # For how long the event loop may be blocked, before ``zmesh-node`` may treat its code as hung. 0 means no limit.
     hang_timeout_s: float = _unless_set(25.0)
+    store_limit_bytes: int | None = _unless_set(None)
+    """The size at which the store refuses new work; the same on all nodes. None: 2 GiB, or 90% of etcd's quota."""
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
@@ -230,7 +233,7 @@ def _unpickle(config: NetworkConfig, state: list[object]) -> None:
     """A pickle has the values without their names, and fewer of them if an earlier release wrote it."""
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
-    version_0_5 = [name for name in values if name != "hang_timeout_s"]
+    version_0_5 = [name for name in values if name not in ("hang_timeout_s", "store_limit_bytes")]
     layouts = {len(names): names for names in (*released, version_0_5, list(values))}
     names = layouts[len(state)]
     for name, value in (values | dict(zip(names, state, strict=True))).items():
@@ -1082,6 +1085,12 @@ _NODE_ONLY = (
         metavar="SECONDS",
     ),
     Setting("worker_memory_limit", "replace a worker that uses more memory, such as 2GiB", ValueKind.SIZE, "SIZE"),
+    Setting(
+        "store_limit_bytes",
+        "refuse new jobs, strong keys and actors when the store has this size (default: 2 GiB, or by etcd's quota)",
+        ValueKind.SIZE,
+        metavar="BYTES",
+    ),
     Setting(
         "durable_limit_bytes",
         "maximum bytes of outgoing durable messages stored on this node (default: 1 GiB)",

@@ -122,6 +122,7 @@ class IncidentKind(enum.StrEnum):
     JOBS_STALLED = "jobs_stalled"  # this node cannot store a step, a result or a claim of a job, and tries again
     JOBS_BLOCKED = "jobs_blocked"  # the code of a job has diverged from its history, so it waits for an operator
     JOBS_UNDECODABLE = "jobs_undecodable"  # no worker's code accepts the arguments of a job, so it waits
+    QUEUE_FULL = "queue_full"  # a function's job queue has reached 80% of the size at which it refuses jobs
     QUEUE_STALLED = "queue_stalled"  # jobs are queued behind others that make no progress
     SCHEDULE_OVERDUE = "schedule_overdue"  # a scheduled run waits for the previous run, or for room in the queue
     CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"  # jobs have waited long for the key that another job holds
@@ -140,6 +141,7 @@ class IncidentKind(enum.StrEnum):
     FORBIDDEN_STATE_KEPT = "forbidden_state_kept"  # the disk still has shared values that the node may not read
     CLOCK_SKEW = "clock_skew"  # a write has a time far ahead of this node's clock
     DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks
+    STORE_FULL = "store_full"  # the Raft store or etcd has reached 80% of the size at which it refuses new work
     STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the Raft store
     STRONG_DAMAGED = "strong_damaged"  # this node's copy of the Raft store is damaged, lost or old: it does not vote
     STRONG_STORE_ABSENT = "strong_store_absent"  # the Raft store cannot be used from this node

@@ -400,6 +400,14 @@ def is_agent_id(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= _MAX_U64
 
 
+def show_size(size: int) -> str:
+    """Format a number of bytes: ``900 bytes``, ``1.5 MiB``."""
+    for unit, unit_bytes in ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10):
+        if size >= unit_bytes:
+            return f"{size / unit_bytes:,.1f} {unit}"
+    return show_count(size, "byte")
+
+
 def show_count(count: int, singular: str, plural: str = "") -> str:
     """Format a count with its noun: ``1 entry``, ``2,000 entries``. The default plural adds an "s"."""
     noun = singular if count == 1 else plural or f"{singular}s"

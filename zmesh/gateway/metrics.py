@@ -84,9 +84,10 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 
 
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
-    """The numbers of the mesh's jobs for ``exposition``; none while the strong store does not answer."""
+    """Measure the store and count the mesh's jobs, for ``exposition``. Empty while the store does not answer."""
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
+            await network.state.strong_usage()
             return await network.jobs.counts()
     except (NetworkError, TimeoutError):
         return []
@@ -182,6 +183,7 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         *_certificates(network, node),
         *_members(network, node),
         *_strong_store(statistics, node),
+        *_store_usage(network, node),
         *_jobs(jobs, node),
         *_disk(network, node),
     ]
@@ -255,6 +257,8 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     without_worker = GaugeMetricFamily(
         "zmesh_jobs_without_worker", "Unfinished jobs for which no worker is available.", labels=labels
     )
+    size = GaugeMetricFamily("zmesh_job_queue_bytes", "Size of a function's unfinished jobs.", labels=labels)
+    limit = GaugeMetricFamily("zmesh_job_queue_limit_bytes", "Size at which a queue refuses jobs.", labels=labels)
     for each in sorted(counts, key=lambda each: not each.obstacle)[:MAX_FUNCTIONS]:
         values = [*node.values(), each.function]
         for state in JobState:
@@ -262,10 +266,12 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
         workers.add_metric(values, each.workers)
         stuck.add_metric(values, each.stuck)
         delayed.add_metric(values, each.delayed)
+        size.add_metric(values, each.queue_bytes)
+        limit.add_metric(values, each.queue_limit_bytes)
         lacks_worker = each.obstacle and not each.workers
         due = each.queued - each.delayed
         without_worker.add_metric(values, due + each.running + each.asking if lacks_worker else 0)
-    yield from (jobs, workers, delayed, stuck, without_worker)
+    yield from (jobs, workers, delayed, stuck, without_worker, size, limit)
 
 
 def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
@@ -326,6 +332,12 @@ def _strong_store(statistics: Statistics, node: Mapping[str, str]) -> Iterator[M
     for role in ("leader", "follower", "leaderless"):
         family.add_metric([*node.values(), role], getattr(statistics, f"is_strong_{role}"))
     yield family
+
+
+def _store_usage(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+    usage = node_of(network).state_host.strong.client.budget.usage
+    yield _gauge("zmesh_store_bytes", "Size of the Raft store or etcd.", usage.used_bytes, node)
+    yield _gauge("zmesh_store_limit_bytes", "Size at which the store refuses new work.", usage.limit_bytes, node)
 
 
 def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

@@ -966,6 +966,11 @@ def node_of(network: AgentNetwork) -> Node:
     return network._node_on_loop
 
 
+def functions_of(network: AgentNetwork) -> FunctionService:
+    """The functions and jobs of a network, for the commands."""
+    return network._functions
+
+
 def _checked(config: object) -> NetworkConfig:
     if isinstance(config, NetworkConfig):
         return config

@@ -11,6 +11,7 @@ docs/design/10-shared-state.md the design.
 - ``values``: the local backend of counters, flags, registers, sets and maps; documents and versioned bytes
 - ``consistency``: how each consistency level reads and writes
 - ``large_values``: writes the large values of jobs and actors in chunks, and deletes unused chunks
+- ``budget``: how full the Raft store or etcd is, and when new work is refused
 - ``channel``: messages between the stores of different nodes
 - ``flow_control``: limits the large values in flight between the Raft store and its clients
 - ``storage``: what the stores need from a node's home directory

@@ -398,7 +398,7 @@ class Strong:
         writer = f"{WRITER_PREFIX}{state.state_id}"
         set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
         txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer)))
-        found = self._state_of((await self._store.transact(txn, timeout_s)).answers[2:])
+        found = self._state_of((await self._store.commit(txn, timeout_s, None)).answers[2:])
         if found is None:
             raise InternalError("the Raft store does not have the value that was just written")
         return found

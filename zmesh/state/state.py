@@ -31,6 +31,7 @@ from zmesh.state.api.codec import CodecFactory, converted
 from zmesh.state.api.shared_state import Seen, SharedState, checked_prefix
 from zmesh.state.api.strong_keys import KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.budget import StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.consistency import (
     Causal,
@@ -95,6 +96,22 @@ class State(SharedState):
         # a node that has just joined does not know the members yet, and would report that there is no store
         await self._peers.wait_until_complete()
         return await self._strong.report(timeout_s)
+
+    async def strong_usage(self, *, timeout_s: float = TIMEOUT_S) -> StoreUsage:
+        """Measure how full the Raft store or etcd is.
+
+        Args:
+            timeout_s: How long to wait for the store.
+
+        Returns:
+            The store's size, and the limit at which it refuses new work.
+
+        Raises:
+            MinorityPartition: The Raft store did not respond in time.
+        """
+        check_timeout(timeout_s, is_optional=False)
+        await self._peers.wait_until_complete()
+        return await self._strong.budget.measure(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Make all members of the Raft store write a snapshot and truncate their logs now. Raises ``NetworkError``.
@@ -331,6 +348,7 @@ class StateHost:
         self.strong = self._make_strong(registry, credentials, config, announce, peers)
         self.part = self.strong.part
         store = self.strong.client
+        store.budget.configure(config)
         self.weak = WeakStore(
             self.channel,
             registry,

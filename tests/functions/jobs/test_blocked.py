@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
@@ -65,7 +66,7 @@ async def test_a_blocked_job_is_listed_counted_and_reported(mesh):
 
     reason = f"job 'one' is blocked: {status.obstacle}"
     expected = zmesh.JobCounts(function="order", asking=8, blocked=1, stuck=1, workers=1, obstacle=reason)
-    assert await node.jobs.counts() == [expected]
+    assert await node.jobs.counts() == [replace(expected, queue_bytes=9 << 10, queue_limit_bytes=512 << 20)]
     assert problems(node, IncidentKind.JOBS_BLOCKED) == [reason]
     assert await doctor.jobs(node) == [
         doctor.Finding(False, "1 of the 9 unfinished jobs of order cannot continue", reason)

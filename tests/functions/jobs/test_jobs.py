@@ -322,7 +322,7 @@ async def test_jobs_are_listed_counted_and_found(mesh):
     assert [status.tags for status in await node.jobs.list(owner="anna")] == [{"chat": "7"}]
     assert [status.id for status in await node.jobs.list("double", state="cancelled")] == [queued[1].id]
     one, other = await node.jobs.counts()
-    assert one == zmesh.JobCounts(function="approve", asking=1, workers=1)
+    assert one == zmesh.JobCounts(function="approve", asking=1, workers=1, queue_bytes=KIB, queue_limit_bytes=512 << 20)
     assert (other.queued, other.cancelled, other.workers, bool(other.obstacle)) == (2, 1, 0, True)
     assert (await node.jobs.find(asking.id)).function == "approve"
 

@@ -47,7 +47,7 @@ class Stored:
     async def counts(self):
         await asyncio.sleep(0.1)
         (counts,) = await self.node.jobs.counts()
-        return counts
+        return replace(counts, queue_limit_bytes=0)
 
     async def ids(self, **query):
         await asyncio.sleep(0.1)

@@ -177,6 +177,13 @@ def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_
         name = f'zmesh_jobs_without_worker{{function="{function}"'
         series += [{"series": f'{name},node_id="{node}"}}', "values": values} for node in "ab"]
     expected["exp_samples"].append({"labels": '{alertname="ZmeshJobsWithoutWorker"}', "value": 1})
+    series.append({"series": 'zmesh_problems{node_id="a",kind="store_full"}', "values": "1+0x40"})
+    for function, size in (("crowded", 80), ("roomy", 79)):
+        series.append({"series": f'zmesh_job_queue_bytes{{function="{function}"}}', "values": f"{size}+0x40"})
+        series.append({"series": f'zmesh_job_queue_limit_bytes{{function="{function}"}}', "values": "100+0x40"})
+    expected["exp_samples"] += [
+        {"labels": f'{{alertname="Zmesh{of}Full"}}', "value": 1} for of in ("Store", "JobQueue")
+    ]
     tests = [{"interval": "15s", "input_series": series, "promql_expr_test": [expected]}]
     path = tmp_path / "alerts.json"
     path.write_text(json.dumps({"rule_files": [str(STATIC / "alerts.yml")], "tests": tests}), encoding="utf-8")

@@ -78,6 +78,7 @@ async def test_who_leads_and_who_holds_a_lock_is_reported(tmp_path: Path) -> Non
             client.get("/v1/leaders") as answer,
         ):
             found = await answer.json()
+        assert 0 < found["usage"]["used_bytes"] < found["usage"]["limit_bytes"]
         assert (found["strong"]["leader"], found["holders"][0]["node_id"]) == ("desk", "desk")
         assert [(each["kind"], each["name"], base64.b64decode(each["value"])) for each in found["holders"]] == [
             ("lock", "printer", b""),

@@ -142,7 +142,8 @@ async def test_a_full_etcd_says_so_at_once_and_takes_writes_again_after_what_the
                 PeerError, match="etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm"
             ) as told:
                 await write_on()
-            assert not isinstance(told.value, MinorityPartition)
+            assert isinstance(told.value, MinorityPartition)
+            assert told.value.lacks_room
             with pytest.raises(PeerError, match="etcd is full"):
                 await one.grant(5.0, 3600.0, lambda: None)
             last = await one.value("k", PATIENCE_S)

@@ -166,6 +166,15 @@ class EtcdClient:
                 await asyncio.sleep(RETRY.pause_s(rounds))
                 rounds += 1
 
+    async def ask_once(self, path: str, timeout_s: float) -> bytes:
+        """Get optional information from the present member; b"" on a failure, which does not count against it."""
+        endpoint = self.endpoint
+        with suppress(aiohttp.ClientError, OSError, MemberUnavailable, NetworkError):
+            async with asyncio.timeout(timeout_s):
+                async with await self._post(endpoint, path, b"{}", await self._token_from(endpoint)) as response:
+                    return await response.read() if response.status == OK else b""
+        return b""
+
     def check_usable(self, reasons: Reasons) -> None:
         """Raise the caller's error if no member can be used until somebody repairs something."""
         unusable = [reason.error for reason in reasons.values() if isinstance(reason, MemberUnusable)]
@@ -409,10 +418,6 @@ REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
     ),
     "authentication failed, invalid user ID or password": (Refused, RIGHT_USER),
     "user name not found": (Refused, RIGHT_USER),
-    "mvcc: database space exceeded": (
-        PeerError,
-        "etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm",
-    ),
     "corrupt cluster": (
         PeerError,
         "etcd's members have inconsistent data: restore those listed by 'etcdctl alarm list'",
@@ -451,7 +456,15 @@ class NoUsers(PeerError):
     """The cluster has no users, and issues no tokens."""
 
 
+def _no_space(reply: str) -> MinorityPartition:
+    """A full etcd is an outage, like a full disk. The write that raises its alarm can still take effect."""
+    error = MinorityPartition(f"{reply}: etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm")
+    error.lacks_room = True
+    return error
+
+
 KINDS: Final[Mapping[str, Callable[[str], Exception]]] = {
+    "mvcc: database space exceeded": _no_space,
     "requested lease not found": lambda _: LeaseGone(),
     "mvcc: required revision has been compacted": RevisionGone,
     "authentication is not enabled": NoUsers,
@@ -724,6 +737,13 @@ class Failed(_Response):
 class WatchLine(_Response):
     result: WatchResponse | None = None
     error: EtcdFailure | None = None
+
+
+class StatusResponse(_Response, rename="camel"):
+    """A member's size without the free pages of its file, and its alarms."""
+
+    db_size_in_use: int = 0
+    errors: tuple[str, ...] = ()
 
 
 class AuthenticateRequest(_Request):

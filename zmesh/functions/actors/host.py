@@ -45,6 +45,8 @@ from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.budget import is_growth
 from zmesh.state.protocol.kv_store import VALUE_BYTES
 
 # The error type with which a host declines a forwarded call that it has not begun.
@@ -307,8 +309,13 @@ class ActorHost:
 
     async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
         """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
+        store = self._router.store
+        size = len(data) if is_growth(state.cached or None, data) else 0
         try:
-            await state.save(self._router.store, data)
+            async with store.budget.admit(size, TIMEOUT_S) as refusal:
+                if refusal:
+                    return self._not_applied(call, MinorityPartition(refusal))
+                await state.save(store, data)
         except LockLost:
             return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
         except (Refused, RuntimeError) as error:

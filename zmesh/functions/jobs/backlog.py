@@ -7,6 +7,7 @@ from typing import Final
 
 from zmesh.errors import BacklogFull
 from zmesh.functions.jobs.records import MAX_EXTRA_MIB, MAX_SIZE_CLASS, MIN_SIZE_CLASS, JobKeys, backlog_bytes
+from zmesh.state.budget import StoreUsage
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
 GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
@@ -21,17 +22,30 @@ class JobBacklog:
     When the condition fails, the spawner reads the counters again. This class only computes: ``JobStore`` does the I/O.
     """
 
-    def __init__(self, function: str, keys: JobKeys, limit_bytes: int) -> None:
+    def __init__(self, function: str, keys: JobKeys, limit_bytes: int, setting: str = "store_limit_bytes") -> None:
         self._function = function
         self._keys = keys
-        self._limit_bytes = limit_bytes
+        self._remedy = f"start more workers, cancel jobs, or raise {setting}"
+        self.limit_bytes = limit_bytes
         self.free_bytes = limit_bytes  # as of the last ``update``
         self._granted: dict[int, int] = {}  # by size class: a spawn needs an "in" counter below this
 
     @property
     def is_half_full(self) -> bool:
         """As of the last ``update``."""
-        return 2 * self.free_bytes <= self._limit_bytes
+        return 2 * self.free_bytes <= self.limit_bytes
+
+    @property
+    def usage(self) -> StoreUsage:
+        """As of the last ``update``."""
+        return StoreUsage(self.limit_bytes - self.free_bytes, self.limit_bytes)
+
+    @property
+    def warning(self) -> str:
+        """What to tell an operator if the queue was nearly full at the last ``update``; otherwise ""."""
+        if not self.usage.is_nearly_full:
+            return ""
+        return f"the job queue of {self._function} uses {self.usage}, and refuses new jobs at its limit: {self._remedy}"
 
     @property
     def has_grants(self) -> bool:
@@ -50,8 +64,7 @@ class JobBacklog:
         if fitting <= 0:
             raise BacklogFull(
                 f"the job queue of {self._function} is full ({unfinished:,} unfinished jobs, limit "
-                f"{self._limit_bytes:,} bytes), so the job was not stored: try again later, start more workers, or "
-                "raise durable_limit_bytes"
+                f"{self.limit_bytes:,} bytes), so the job was not stored: try again later, {self._remedy}"
             )
         self._granted[size_class] = spawned[size_class] + max(1, fitting // GRANT_DIVISOR)
 
@@ -61,7 +74,7 @@ class JobBacklog:
         spawned = {}
         unfinished = 0
         large = 0
-        self.free_bytes = self._limit_bytes
+        self.free_bytes = self.limit_bytes
         for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + MAX_EXTRA_MIB + 1):
             spawned[size_class] = versions.get(self._keys.count("in", size_class), 0)
             count = spawned[size_class] - versions.get(self._keys.count("out", size_class), 0)

@@ -234,6 +234,7 @@ class JobKeys:
         self.result = f"{root}result/"  # by id, so that one read gets it with the status
         self.timeline = f"{root}timeline/"  # by uid, once the steps are deleted
         self.ended = f"{root}ended/"  # by time and uid
+        self.pruned = f"{root}pruned"  # a sentence that says when and why finished jobs were last deleted early
         self.counts = f"{root}count/"  # the versions of these keys are the counters of ``JobBacklog``
         self._data = f"{root}data/"
         self._departures = f"{root}left/"

@@ -1,4 +1,4 @@
-"""``JobRetention``: deletes the oldest ended jobs of one function, since the strong store is held in memory."""
+"""``JobRetention``: deletes the oldest ended jobs of one function, to keep the store within its budget."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.model import show_size
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
 from zmesh.functions.jobs.diagnostics.attempts import log_key
@@ -16,6 +17,8 @@ from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, abs
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.security.crypto.certificates import show_time
+from zmesh.state.budget import StoreBudget
 from zmesh.state.large_values import collect_chunks
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
@@ -23,6 +26,11 @@ from zmesh.state.strong.store import StrongStore
 logger = logging.getLogger("zmesh.jobs")
 MAX_RETAINED_JOBS: Final = 10_000  # successful ones, and as many others
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
+RETENTION_RULE: Final = f"finished jobs are kept for a week, up to the last {MAX_RETAINED_JOBS:,} and a size limit"
+RECLAIM_INTERVAL_S: Final = 60.0  # while the store is nearly full
+RECLAIM_TO_RATIO: Final = 0.7  # of the store's budget
+RECLAIM_AFTER_MS: Final = 5 * 60 * 1000  # so that callers can read their results even from a full store
+KEPT_DIVISOR: Final = 16  # finished jobs that use less than 1/16 of the budget are not what fills the store
 # Pruning reads the list of all ended jobs. So it waits for this many jobs to end, or for 1/16 of the limit in bytes.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
@@ -42,12 +50,12 @@ class JobRetention:
     conditional on the job's entry in the list of ended jobs being unchanged.
     """
 
-    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext, limit_bytes: int) -> None:
+    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext) -> None:
         self._store = store
         self._keys = keys
         self._runtime = runtime
         self._tasks = runtime.tasks
-        self._limit_bytes = limit_bytes
+        self._budget = store.budget
         self._added_bytes = 0  # of the jobs that this node has ended since it last pruned
         self._is_due = False
         self._prune_task: asyncio.Task[None] | None = None
@@ -57,7 +65,7 @@ class JobRetention:
         self._added_bytes += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
-        if is_due_by_count or self._added_bytes > self._limit_bytes // PRUNE_BYTES_DIVISOR:
+        if is_due_by_count or self._added_bytes > self._budget.function_limit_bytes // PRUNE_BYTES_DIVISOR:
             self.prune_soon()
 
     def prune_soon(self) -> None:
@@ -72,17 +80,45 @@ class JobRetention:
         try:
             while self._is_due:
                 self._is_due = False
-                entries, _ = await retry_until_available(self._store.items, self._keys.ended, STORE_TIMEOUT_S)
-                expired = await self._unneeded(expired_jobs(entries, self._oldest_key(), self._limit_bytes))
-                batches = [expired[first : first + BATCH] for first in range(0, len(expired), BATCH)]
-                for first in range(0, len(batches), BATCH):
-                    deletions = map(self._delete, batches[first : first + BATCH])
-                    for error in await asyncio.gather(*deletions, return_exceptions=True):
-                        if error is not None:
-                            raise error
-                await retry_until_available(collect_chunks, self._store, self._keys.root)
+                entries = await retry_until_available(self.entries)
+                limit_bytes = self._budget.function_limit_bytes
+                expired = expired_jobs(entries, self._oldest_key(), limit_bytes)
+                is_within_count = len(entries) - len(expired) < MAX_RETAINED_JOBS
+                expired = await self._unneeded(expired)
+                oldest_key = self._oldest_key()
+                if is_within_count and any(job.job_id and entry.key >= oldest_key for entry, job in expired):
+                    setting = self._budget.function_limit_setting
+                    cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
+                    await retry_until_available(self._record_cause, cause)
+                await self._delete_in_batches(expired)
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
             logger.debug("cannot remove finished jobs right now: %s", error)
+
+    async def entries(self) -> list[KeyValue]:
+        """The list of ended jobs, the oldest first."""
+        entries, _ = await self._store.items(self._keys.ended, STORE_TIMEOUT_S)
+        return entries
+
+    async def delete_early(self, entries: Sequence[KeyValue]) -> None:
+        """Delete jobs to make room in the store, except for those that have only just ended."""
+        recent_key = f"{self._keys.ended}{self._runtime.wall_ms() - RECLAIM_AFTER_MS:015d}"
+        if expired := await self._unneeded([(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]):
+            await self._record_cause(f"the store used {self._budget.usage}: raise store_limit_bytes or etcd's quota")
+            await self._delete_in_batches(expired)
+
+    async def _record_cause(self, cause: str) -> None:
+        """Store the explanation that ``UnknownJob`` gives on any node."""
+        text = f"{RETENTION_RULE}. On {show_time(self._runtime.wall_ms())}, the oldest were deleted because {cause}"
+        await self._store.transact(Txn((), (Put(self._keys.pruned, text.encode()),)), STORE_TIMEOUT_S)
+
+    async def _delete_in_batches(self, expired: Sequence[tuple[KeyValue, EndedJob]]) -> None:
+        batches = [expired[first : first + BATCH] for first in range(0, len(expired), BATCH)]
+        for first in range(0, len(batches), BATCH):
+            deletions = map(self._delete, batches[first : first + BATCH])
+            for error in await asyncio.gather(*deletions, return_exceptions=True):
+                if error is not None:
+                    raise error
+        await retry_until_available(collect_chunks, self._store, self._keys.root)
 
     def _oldest_key(self) -> str:
         """Entries that sort before this key are older than ``RETENTION_MS``."""
@@ -145,15 +181,35 @@ class JobRetention:
             await delete_all(self._store, [*(item.key for item in data), entry.key])
 
 
+async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
+    """Make room in a store that is nearly full, by deleting the oldest finished jobs among several functions."""
+    ended = [(entry, retention) for retention in retentions for entry in await retention.entries()]
+    ended.sort(key=lambda pair: pair[0].key.rpartition("/")[2])
+    usage = budget.usage
+    spare_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
+    excess_bytes = min(spare_bytes, usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes)
+    chosen: dict[JobRetention, list[KeyValue]] = {}
+    for entry, retention in ended:
+        if excess_bytes > 0:
+            chosen.setdefault(retention, []).append(entry)
+            excess_bytes -= _job_of(entry).size
+    for retention, entries in chosen.items():
+        await retention.delete_early(entries)
+
+
+def _job_of(entry: KeyValue) -> EndedJob:
+    try:
+        return _decode_ended(entry.value)
+    except (msgspec.MsgspecError, ValueError):
+        return _ONLY_DATA_LEFT
+
+
 def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
     """The entries that exceed a limit or are half deleted, the oldest first."""
     done: list[tuple[KeyValue, EndedJob]] = []
     others: list[tuple[KeyValue, EndedJob]] = []
     for entry in reversed(entries):
-        try:
-            job = _decode_ended(entry.value)
-        except (msgspec.MsgspecError, ValueError):
-            job = _ONLY_DATA_LEFT
+        job = _job_of(entry)
         is_done = not job.has_data if job.is_done is None else job.is_done
         (done if is_done else others).append((entry, job))
     expired = []

@@ -6,6 +6,7 @@ import asyncio
 import builtins
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -15,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
+from zmesh.errors import InvalidArguments, NetworkError, Refused, UnknownJob, UsageError
 from zmesh.functions.backends.job import LocalJob
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions
@@ -29,6 +30,7 @@ from zmesh.functions.jobs.queries.filters import JobFilter, unknown_function_war
 from zmesh.functions.jobs.queries.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
+from zmesh.functions.jobs.retention import RECLAIM_INTERVAL_S, RETENTION_RULE, reclaim
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
 from zmesh.functions.jobs.settings import JobSettings, checked_settings
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobSchedule, JobStatus, checked_id, id_suffix
@@ -37,6 +39,7 @@ from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
+from zmesh.state.budget import StoreUsage
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.authorized_store import authorized
@@ -60,6 +63,15 @@ class JobService:
         self._stores = WeakValueDictionary[str, IndexedJobStore]()  # one that is in use stays
         self._newest_stores = deque[JobStore](maxlen=MAX_STORES)
         self._supervisor: WorkerSupervisor | None = None
+        self._strong.budget.is_in_job = lambda: current_scope() is not None
+        self._strong.budget.make_room = self._reclaim
+
+    async def _reclaim(self) -> None:
+        """Delete finished jobs of all functions that this node may serve, since some may have no worker."""
+        with suppress(NetworkError):
+            names = [name for name in await self._function_names() if self._runtime.access.allows(Act.OFFER, name)]
+            await reclaim([self._store(name).retention for name in names], self._strong.budget)
+        await asyncio.sleep(RECLAIM_INTERVAL_S)
 
     def checked_settings(self, options: FunctionOptions, server: FunctionServer) -> JobSettings:
         """Raises ``UsageError``, so call this before the function is announced."""
@@ -141,7 +153,8 @@ class JobService:
         if len(found) > 1:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
-            why = "" if self._strong.exists else ", or no node with a replica of the Raft store is running"
+            no_store = ", or no node with a replica of the Raft store is running"
+            why = f": {RETENTION_RULE}" if self._strong.exists else no_store
             raise UnknownJob(f"job {job_id!r} was not found{why}")
         return found[0]
 
@@ -198,6 +211,12 @@ class JobService:
                 continue
         return found
 
+    async def queues(self) -> dict[str, StoreUsage]:
+        """How full each function's queue is. Unlike ``counts``, this does not read every job."""
+        stores = [self._store(function) for function in await self._function_names()]
+        await asyncio.gather(*(store.count_free_bytes() for store in stores))
+        return {store.function: store.backlog.usage for store in stores}
+
     async def schedules(self) -> builtins.list[JobSchedule]:
         found = []
         for function in await self._function_names():
@@ -227,8 +246,7 @@ class JobService:
     def _store(self, function: str) -> IndexedJobStore:
         store = self._stores.get(function)
         if store is None:
-            limit_bytes = self._node.config.durable_limit_bytes
-            store = IndexedJobStore(function, self._strong, self._processes, self._catalog, self._runtime, limit_bytes)
+            store = IndexedJobStore(function, self._strong, self._processes, self._catalog, self._runtime)
             self._stores[function] = store
             self._newest_stores.append(store)
         return store

@@ -175,6 +175,10 @@ class JobCounts(JsonStruct, frozen=True, kw_only=True):
     blocked: int = 0  # jobs whose code has diverged from their history
     stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
     delayed: int = 0  # those of the queued jobs that wait for their start time, or for the backoff before a retry
+    queue_bytes: int = 0
+    """How much of the function's queue its unfinished jobs use."""
+    queue_limit_bytes: int = 0
+    """The size at which the queue refuses new jobs."""
 
 
 @exported_from("zmesh")

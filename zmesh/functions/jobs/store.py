@@ -18,6 +18,7 @@ from zmesh.base.model import message_sources
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import (
+    BacklogFull,
     InvalidArguments,
     MessageTooLarge,
     MinorityPartition,
@@ -42,6 +43,7 @@ from zmesh.functions.jobs.diagnostics.attempts import (
 from zmesh.functions.jobs.diagnostics.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.records import (
+    ENDED_JOB_BYTES,
     FORMAT_5,
     JOB_CHILD,
     JOB_FORMAT,
@@ -60,7 +62,7 @@ from zmesh.functions.jobs.records import (
     without_error,
     without_worker_fields,
 )
-from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, RETENTION_MS, JobRetention
+from zmesh.functions.jobs.retention import RETENTION_MS, RETENTION_RULE, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import (
     ID_SUFFIX_CHARS,
@@ -73,6 +75,7 @@ from zmesh.functions.jobs.status import (
 )
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.state.budget import UsageWarning
 from zmesh.state.large_values import ChunkWriter
 from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import (
@@ -92,8 +95,6 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
 
-# The store is held in memory, so unfinished jobs and ended jobs each get only a quarter of ``durable_limit_bytes``.
-LIMIT_DIVISOR: Final = 4
 WORKER_CHECK_INTERVAL_S: Final = 2.0  # while a caller waits for a job
 REGISTRATION_S: Final = (
     10.0  # from the announcement of a function until its worker is in the store, which it may create
@@ -176,14 +177,17 @@ class JobStore(ABC):
         processes: ProcessDirectory,
         catalog: Catalog,
         runtime: NodeContext,
-        limit_bytes: int,
     ) -> None:
         self.function = function
         self.strong = strong
         self.runtime = runtime
         self.keys = JobKeys(function)
-        self.backlog = JobBacklog(function, self.keys, limit_bytes // LIMIT_DIVISOR)
-        self.retention = JobRetention(strong, self.keys, runtime, limit_bytes // LIMIT_DIVISOR)
+        budget = strong.budget
+        self.backlog = JobBacklog(function, self.keys, budget.function_limit_bytes, budget.function_limit_setting)
+        self._queue_warning = UsageWarning(
+            IncidentKind.QUEUE_FULL, function, self.count_free_bytes, runtime.incidents, runtime.tasks
+        )
+        self.retention = JobRetention(strong, self.keys, runtime)
         self.timeout_s = runtime.with_min_wait(STORE_TIMEOUT_S)
         self.latest_revision = 0  # of the last change of a status that this node has made or seen
         self._processes = processes
@@ -229,6 +233,7 @@ class JobStore(ABC):
         arguments = msgspec.msgpack.encode({})
         record = replace(self._new_record(arguments, "", {}, NO_OPTIONS), start_ms=due_ms, trace={})
         try:
+            await self._check_budget(job_id)
             return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments), write), None, guards)
         except GuardFailed:
             return False
@@ -265,9 +270,21 @@ class JobStore(ABC):
     async def _insert(self, job_id: str, record: JobRecord, arguments: bytes, parent: Parent | None) -> bool:
         """Returns False if the id is taken. Raises ``BacklogFull``."""
         try:
-            return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments),), parent)
+            size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
+            async with self.strong.budget.admit(size, self.timeout_s) as refusal:
+                if not refusal:
+                    return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments),), parent)
+            if await self.value(self.keys.status + job_id) is None:
+                raise BacklogFull(f"cannot submit a job of {self.function}: {refusal}")
+            return False
         except MinorityPartition as error:
             raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
+
+    async def _check_budget(self, job_id: str) -> None:
+        """Raise ``BacklogFull`` if the store has no room for a job that brings no new arguments."""
+        async with self.strong.budget.admit(ENDED_JOB_BYTES, self.timeout_s) as refusal:
+            if refusal:
+                raise BacklogFull(f"cannot queue job {job_id!r} of {self.function}: {refusal}")
 
     async def _admit(
         self,
@@ -315,7 +332,13 @@ class JobStore(ABC):
                 for index, guard in enumerate(guards, start=2):
                     if guard != unchanged(guard.key, _revision_at(done, index)):
                         raise GuardFailed
+                self._update_backlog(page_at(done, 1).items)
                 self.backlog.grant(record.backlog_class, page_at(done, 1).items)
+
+    def _update_backlog(self, counters: Sequence[KeyValue]) -> None:
+        self.backlog.limit_bytes = self.strong.budget.function_limit_bytes
+        self.backlog.update(counters)
+        self._queue_warning.update(self.backlog.warning)
 
     @abstractmethod
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
@@ -325,7 +348,7 @@ class JobStore(ABC):
         """The free bytes of the backlog. The next query of ``JobIndex`` sees all jobs that were counted."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
-        self.backlog.update(counters)
+        self._update_backlog(counters)
         for counter in counters:  # each is written together with a status
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
@@ -337,21 +360,23 @@ class JobStore(ABC):
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
         done = await self.strong.read(reads, timeout_s or self.timeout_s)
         self._update_workers(page_at(done, 1).items)
-        return self._decode(job_id, item_at(done, 0))
+        return await self._decode_or_explain(job_id, item_at(done, 0))
 
     async def snapshot(self, job_id: str, timeout_s: float) -> JobSnapshot:
         """Read a job together with its result. Raises ``UnknownJob``."""
         done = await self.strong.read((Get(self.keys.status + job_id), Get(self.keys.result + job_id)), timeout_s)
-        record, status = self._decode(job_id, item_at(done, 0))
+        record, status = await self._decode_or_explain(job_id, item_at(done, 0))
         return JobSnapshot(record, status, item_at(done, 1), done.revision)
+
+    async def _decode_or_explain(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
+        if status is None and (cause := await self.value(self.keys.pruned)):
+            raise UnknownJob(f"{self.function} has no job {job_id!r}: {cause.decode(errors='replace')}")
+        return self._decode(job_id, status)
 
     def _decode(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
         record = None if status is None else read_record(status.value)
         if status is None or record is None:
-            raise UnknownJob(
-                f"{self.function} has no job {job_id!r}: finished jobs are kept for a week, up to the last "
-                f"{MAX_RETAINED_JOBS:,}"
-            )
+            raise UnknownJob(f"{self.function} has no job {job_id!r}: {RETENTION_RULE}")
         self.record_revision(status.mod_revision)
         return record, status
 
@@ -781,6 +806,8 @@ class JobStore(ABC):
         self, job_id: str, record: JobRecord, status: KeyValue, parent: Parent | None = None
     ) -> bool:
         """Retry a job that has ended. Returns False if its status has changed. Raises ``BacklogFull``."""
+        if parent is None:
+            await self._check_budget(job_id)
         queued = replace(
             without_error(record),
             state=JobState.QUEUED,

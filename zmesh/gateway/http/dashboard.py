@@ -24,6 +24,7 @@ from zmesh import (
     Loss,
     MissedMessages,
     NetworkError,
+    StoreUsage,
     StrongStatus,
     UsageError,
 )
@@ -99,6 +100,7 @@ class Leaders(Struct, frozen=True):
 
     strong: StrongStatus | None
     holders: list[Holder]
+    usage: StoreUsage
 
 
 @operation("GET", "/v1/live", NoParams, {"mesh": LiveMesh})
@@ -164,7 +166,8 @@ async def leaders(request: Request, _: NoParams) -> Response:
     except UsageError:
         strong = None
     has_store = strong is None or bool(strong.voters)  # asking for holders would create a store
-    return json_response(Leaders(strong, await network.coordinator.holders() if has_store else []))
+    holders = await network.coordinator.holders() if has_store else []
+    return json_response(Leaders(strong, holders, await network.state.strong_usage()))
 
 
 @operation("GET", "/v1/why/{message_id:path}", NoParams, Explanation)

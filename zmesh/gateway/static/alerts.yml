@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "Messages between {{ $labels.node_id }} and a live node are not getting through: see 'zmesh doctor'"
       - alert: ZmeshProblem
-        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound"} > 0
+        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound|store_full|queue_full"} > 0
         for: 1m
         annotations:
           summary: "{{ $labels.node_id }} has the problem {{ $labels.kind }}: 'zmesh doctor' says what to do"
@@ -58,6 +58,16 @@ groups:
         expr: increase(zmesh_jobs_failed_total[10m]) > 0
         annotations:
           summary: "Jobs have failed on {{ $labels.node_id }}: 'zmesh jobs --state failed' lists them"
+      - alert: ZmeshStoreFull
+        expr: max(zmesh_problems{kind="store_full"}) > 0
+        for: 1m
+        annotations:
+          summary: "The store is nearly full, and refuses new work at its limit: 'zmesh doctor' says what to do"
+      - alert: ZmeshJobQueueFull
+        expr: max by (function) (zmesh_job_queue_bytes / zmesh_job_queue_limit_bytes) >= 0.8
+        for: 1m
+        annotations:
+          summary: "The job queue of {{ $labels.function }} is nearly full: start more workers, or cancel jobs"
       - alert: ZmeshDiskFull
         expr: zmesh_disk_free_bytes < 1e9
         annotations:

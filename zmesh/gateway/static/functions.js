@@ -9,7 +9,20 @@ import { fillJobs, nextRun } from "./jobs.js";
 import { compareNames, groupBy, oneLine, sum } from "./mesh.js";
 import { fillAgents, nodeLink } from "./nodes.js";
 import { functionHref, href, queryOf, withFilters } from "./routes.js";
-import { MAX_ROWS, amount, duration, fill, known, links, matches, moment, text, truncation, whole } from "./tables.js";
+import {
+  MAX_ROWS,
+  amount,
+  duration,
+  fill,
+  fullness,
+  known,
+  links,
+  matches,
+  moment,
+  text,
+  truncation,
+  whole,
+} from "./tables.js";
 
 const MAX_FAILURES = 5;
 const OPTION_NAMES = {
@@ -150,6 +163,7 @@ async function loadJobs(name) {
   return {
     "Next run": schedule && [[nextRun(schedule), href(["schedules"])]],
     Jobs: [...states.map((state) => link(`${whole.format(count[state])} ${state}`, state)), link("show all")],
+    Queue: count && fullness(count.queue_bytes, count.queue_limit_bytes),
   };
 }
 

@@ -9,6 +9,7 @@ import {
   amount,
   button,
   fill,
+  fullness,
   known,
   links,
   milliseconds,
@@ -155,14 +156,15 @@ function decoded(base64) {
 }
 
 async function loadLeaders() {
-  const { strong, holders } = await read("v1/leaders");
+  const { strong, holders, usage } = await read("v1/leaders");
   const leads = strong?.leader
     ? `${strong.leader} is the leader (term ${strong.term}). The store holds ${plural(strong.keys, "key")}.`
     : "There is no Raft leader: jobs, strong keys, locks and elections are unavailable until a majority of the voters is reachable.";
   const none = strong
     ? "The Raft store is created when a job, strong key, lock or election is first used."
     : "This mesh uses an external etcd cluster instead of the Raft store.";
-  write($("strong-store"), strong?.voters.length ? leads : none);
+  const size = usage.limit_bytes ? ` It uses ${fullness(usage.used_bytes, usage.limit_bytes)}.` : "";
+  write($("strong-store"), (strong?.voters.length ? leads : none) + size);
   const members = strong
     ? [...strong.voters.map((each) => [each, "voter"]), ...strong.learners.map((each) => [each, "learner"])]
     : [];

@@ -10,6 +10,7 @@ const short = new Intl.NumberFormat(undefined, { notation: "compact", maximumFra
 
 export const amount = (value) => (value >= 10000 ? short : value < 10 ? tenths : whole).format(value);
 export const bytes = (value) => `${short.format(value)}B/s`;
+export const fullness = (used, limit) => `${Math.floor((100 * used) / limit)}% of ${tenths.format(limit / 2 ** 20)} MiB`;
 export const milliseconds = (value) => (value ? `${amount(value)} ms` : "–");
 export const known = (value, show = amount) => (value === null || value === undefined ? "–" : show(value));
 export const clock = (ms) => new Date(ms).toLocaleTimeString();

@@ -216,6 +216,7 @@ class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     ticket: Number
     results: _Parts
+    usage: tuple[Number, Number] = (0, 0)  # the store's size and its limit in bytes; earlier versions send neither
 
 
 class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
@@ -241,6 +242,7 @@ class LeasesRenewed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
     ticket: Number
     leases: _Leases
+    usage: tuple[Number, Number] = (0, 0)  # as in ``CommandResults``
 
 
 class WatchKeys(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):

@@ -29,6 +29,7 @@ class AuthorizedStore(StrongStore):
     def __init__(self, store: StrongStore, own: str, access: AccessControl) -> None:
         super().__init__(store.clock)
         self.held_leases = store.held_leases
+        self.budget = store.budget
         self.on_absence = store.on_absence
         self._store = store
         self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())  # only members check leases

@@ -8,6 +8,7 @@ which ensure that a transaction takes effect once, and the layout of a mesh's ke
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import count
@@ -31,9 +32,11 @@ from zmesh.base.http.etcd_client import (
     RangeResponse,
     Reasons,
     RevisionGone,
+    StatusResponse,
     TxnRequest,
     TxnResponse,
     WatchCreateRequest,
+    decode,
     end_of,
 )
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -46,6 +49,7 @@ from zmesh.errors import (
     Refused,
 )
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.budget import StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.chunks import owner_of
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
@@ -74,6 +78,10 @@ TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
 POLL_S: Final = 0.25  # between two checks whether requests to the etcd fail
 CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
+MEASURE_S: Final = 1.0  # between two measurements of etcd's size while this node writes, and the timeout of each
+QUOTA_S: Final = 60.0  # between two readings of etcd's quota, which only its 150 KB of metrics reveal
+QUOTA_METRIC: Final = re.compile(rb"^etcd_server_quota_backend_bytes (\d+(?:\.\d+)?(?:e\+\d+)?)$", re.MULTILINE)
+USABLE_QUOTA: Final = 0.9  # the rest is for running jobs, cancellations and locks
 GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
 
 
@@ -97,6 +105,7 @@ class EtcdService:
         self._incidents = incidents
         self._tasks = Tasks(incidents)
         self._checking: asyncio.Task[None] | None = None
+        self._measure_at = 0.0
         channel.listen(Service.RAFT, self._refuse)
         channel.listen(Service.STRONG, self._receive)
 
@@ -136,6 +145,10 @@ class EtcdService:
         """Check an etcd that has failed to answer, and report whether it is absent."""
         if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
             self._checking = self._tasks.supervise("checking etcd", self.client.check_until_answered)
+        if self.client.has_written and now >= self._measure_at:
+            self.client.has_written = False
+            self._measure_at = now + MEASURE_S
+            self._tasks.spawn(self.client.measure_usage(TIMEOUT_S), "measuring etcd's size")
         self.client.report_absence(self._incidents, is_quiet=False)
         return now + POLL_S
 
@@ -169,6 +182,9 @@ class EtcdStore(StrongStore):
         self._keys = KeySpace(mesh_id)
         self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
+        self.has_written = False
+        self._quota_bytes = 0.0
+        self._read_quota_at = 0.0
         self._machines = ", ".join(address.endpoints)
         self._least_wait_s = least_wait_s
         self._absence = ""
@@ -176,6 +192,27 @@ class EtcdStore(StrongStore):
     @property
     def exists(self) -> bool:
         return True
+
+    async def measure_usage(self, timeout_s: float) -> None:
+        """Keep the last measurement if etcd does not report its size, as behind some proxies."""
+        timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
+        data = b"" if self.gateway.is_failing else await self.gateway.ask_once("/v3/maintenance/status", timeout_s)
+        if b"dbSizeInUse" not in data:
+            self.budget.update(self.budget.usage)
+            return
+        status = decode(data, StatusResponse)
+        if self.clock() >= self._read_quota_at:
+            if found := QUOTA_METRIC.search(await self.gateway.ask_once("/metrics", timeout_s)):
+                self._quota_bytes = float(found[1])
+            self._read_quota_at = self.clock() + QUOTA_S
+        limits = self.budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
+        limit_bytes = min(filter(None, limits), default=0)
+        used_bytes = status.db_size_in_use
+        # Until its alarm is disarmed, etcd is full whatever its size.
+        if any("NOSPACE" in error for error in status.errors):
+            limit_bytes = limit_bytes or used_bytes
+            used_bytes = max(used_bytes, limit_bytes)
+        self.budget.update(StoreUsage(used_bytes, limit_bytes))
 
     # -- absence -------------------------------------------------------------------------------------------------------
 
@@ -218,6 +255,7 @@ class EtcdStore(StrongStore):
         await self._fail_for_absence()
         if is_read(txn):
             return await self._transact_unguarded(txn, timeout_s)
+        self.has_written = True
         deadline = self.clock() + timeout_s
         while True:
             session = await self._open_session(deadline)
@@ -346,6 +384,7 @@ class EtcdStore(StrongStore):
     async def close(self, error: NetworkError) -> None:
         await self.gateway.close(error)
         await self.held_leases.close()
+        await self.budget.close()
 
 
 def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:

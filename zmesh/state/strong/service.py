@@ -24,6 +24,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.budget import KEY_BYTES, StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.flow_control import Reply, WatchSender, send_results
 from zmesh.state.protocol.kv_codec import (
@@ -390,6 +391,8 @@ class StrongService:
                 self._send(node_id, StrongRefused(WRITE_FAILED, failure))
             if message.leader:  # the client needs a node to ask
                 message = replace(message, leader=self._host_of(message.leader))
+        elif isinstance(message, CommandResults | LeasesRenewed) and (replica := self.replica) is not None:
+            message = replace(message, usage=(_used_bytes(replica), self.client.budget.own_limit_bytes))
         self._send(node_id, message)
 
     def _knows_refusals(self, node_id: str) -> bool:
@@ -463,6 +466,8 @@ class StrongService:
                 self._quorum_monitor.hear(member, message.voters)
         elif isinstance(message, CommandResults):
             self._quorum_monitor.answered()
+        if isinstance(message, CommandResults | LeasesRenewed) and not self._is_leaving:
+            self.client.budget.update(StoreUsage(*message.usage))
         self._requests.receive(node_id, message)
         self._watches.receive(node_id, message)
 
@@ -593,6 +598,7 @@ class StrongService:
                 hosted.server.handle_timeout(now)
         if replica.is_leader:
             self._reconcile_members(now, replica)
+            self.client.budget.update(StoreUsage(_used_bytes(replica), self.client.budget.own_limit_bytes))
         else:
             self._host.damaged.clear()  # another leader may readmit them; members that are still damaged ask again
         return True
@@ -752,6 +758,11 @@ class StrongService:
         await self._quorum_monitor.close()
         self._is_leaving = True
         await self._host.close()
+        await self.client.budget.close()
+
+
+def _used_bytes(replica: RaftReplica) -> int:
+    return replica.store.used_bytes + KEY_BYTES * len(replica.store)
 
 
 def _is_worker(record: NodeRecord) -> bool:

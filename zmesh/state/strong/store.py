@@ -20,13 +20,24 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import RESERVED_KEYS
 from zmesh.base.moved import former_names
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
-from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
+from zmesh.errors import (
+    InternalError,
+    LeaseGone,
+    LockLost,
+    MinorityPartition,
+    NetworkError,
+    Refused,
+    RequestTimeout,
+    UsageError,
+)
 from zmesh.state.api.locks import IN_USE, TTL_S, Lock, LockSettings, checked_lock_ttl
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.budget import StoreBudget, is_growth
 from zmesh.state.protocol.chunks import reference_in
 from zmesh.state.protocol.kv_store import (
     Compare,
@@ -69,6 +80,7 @@ class StrongStore(ABC):
         self.clock = clock
         incidents = incidents or IncidentLog(lambda incident: logger.warning("%s", incident.reason))
         self.held_leases = HeldLeases(clock, self.renew, self.revoke, incidents)
+        self.budget = StoreBudget(self.measure_usage, clock, incidents)
         self.on_absence: list[Callable[[str], None]] = []  # they get each new ``absence``, and "" when it is over
         self._reported = ""
 
@@ -131,6 +143,11 @@ class StrongStore(ABC):
         """Close the store when the node leaves. Leases that were not revoked expire."""
 
     # -- for operators -------------------------------------------------------------------------------------------------
+
+    async def measure_usage(self, timeout_s: float) -> None:
+        """Update ``budget``, without creating a store. The Raft leader reports the usage in its reply to any read."""
+        if self.exists:
+            await self.read((Get("~"),), timeout_s)
 
     async def status(self, timeout_s: float) -> StrongStatus:
         """The state of the group that holds the store. Raises ``UsageError`` if the store is not the mesh's own."""
@@ -225,7 +242,19 @@ class StrongStore(ABC):
         return found.items[0] if found.items else None
 
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
-        """Like ``change``. The keys that the transaction writes are deleted after ``ttl_s``."""
+        """Like ``change``, within the store's budget. The keys that it writes are deleted after ``ttl_s``."""
+        puts = [each for each in txn.then if isinstance(each, Put) and not each.key.startswith(RESERVED_KEYS)]
+        async with self.budget.admit(sum(len(put.key) + len(put.value) for put in puts), timeout_s) as refusal:
+            if refusal:
+                for put in puts:
+                    before = None
+                    with suppress(Refused):
+                        before = await self.value(put.key, timeout_s)
+                    if is_growth(None if before is None else before.value, put.value):
+                        raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
+            return await self._commit(txn, timeout_s, fence, ttl_s)
+
+    async def _commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None) -> TxnDone:
         if ttl_s is None:
             return await change(self, txn.compares, txn.then, timeout_s, fence)
         deadline = self.clock() + timeout_s

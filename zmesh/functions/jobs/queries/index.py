@@ -65,6 +65,7 @@ class JobIndex:
         self._sync_task: asyncio.Task[None] | None = None
 
     async def counts(self) -> JobCounts:
+        await self._store.count_free_bytes()
         workers = await self._refresh()
         counts = {state.value: len(self._buckets.get(tag, ())) for tag, state in STATE_BY_TAG.items()}
         if self._store.blocked_reason:
@@ -81,6 +82,8 @@ class JobIndex:
             obstacle=obstacle,
             stuck=stuck,
             oldest_queued_ms=self._oldest_queued_ms(),
+            queue_bytes=self._store.backlog.usage.used_bytes,
+            queue_limit_bytes=self._store.backlog.limit_bytes,
             **counts,
         )
 

@@ -1,0 +1,224 @@
+"""A store that fills up warns first, then refuses new work, and lets everything else continue."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+import zmesh
+from tests.functions.jobs.test_jobs import KIB, approve, keep, serving, until
+from tests.support.meshes import simulated
+from zmesh import JobState
+from zmesh.gateway.metrics import counted_jobs, exposition
+from zmesh.state.protocol.kv_store import Delete, KeyValueStore, Put, Txn, load_snapshot
+from zmesh.tools.admin.raft import raft_status
+from zmesh.tools.commands import doctor
+from zmesh.tools.framework.context import CommandContext
+
+MIB = 1024 * KIB
+REFUSAL = r"the Raft store uses .* of 1.0 MiB .* too full .* raise store_limit_bytes"
+
+
+@zmesh.function(durable=True)
+async def hoard(context: zmesh.Context, pages: int) -> bytes:
+    def fetch(page: int) -> bytes:
+        return bytes(300 * KIB)
+
+    for page in range(pages):
+        await context.step(fetch, page)
+    await context.input("Continue?", bool)
+    await context.network.state.strong("written by a job").put(b"")
+    return await (await context.network.remote(keep).spawn(b"child")).result()
+
+
+@zmesh.actor
+@dataclass
+class Note:
+    text: str = ""
+
+    @zmesh.function
+    async def resize(self, size: int) -> None:
+        self.text = "x" * size
+
+
+async def fill(node, pages=4):
+    job = await node.remote(hoard).spawn(pages)
+    await until(job, JobState.ASKING)
+    return job
+
+
+def problems(node):
+    return {problem.kind: problem.reason for problem in node.problems()}
+
+
+async def status_report(node):
+    (report,) = [each async for each in raft_status(CommandContext(node, 10.0, lambda _: None))]
+    return report
+
+
+def test_size_follows_writes_and_survives_a_snapshot():
+    store = KeyValueStore()
+    store.apply(1, Txn((), (Put("one", bytes(50)), Put("one", bytes(20)), Put("two", bytes(7)), Delete("two"))))
+    assert store.used_bytes == load_snapshot(store.freeze().pieces()).used_bytes == 23
+
+
+@pytest.mark.parametrize(("used", "limit", "expected"), [(79, 100, False), (80, 100, True), (5, 0, False)])
+def test_nearly_full_begins_at_80_percent(used, limit, expected):
+    assert zmesh.StoreUsage(used, limit).is_nearly_full is expected
+
+
+@simulated
+async def test_default_budget_is_2_gib_and_measuring_creates_no_store(mesh):
+    node = await mesh.node("worker")
+    assert await node.state.strong_usage() == zmesh.StoreUsage(0, 0)
+    await node.state.strong("key").put(b"")
+    before = await node.state.strong_usage()
+    await node.state.strong("other").put(bytes(1000))
+    assert await node.state.strong_usage() == zmesh.StoreUsage(before.used_bytes + 1405, 2048 * MIB)
+
+
+@simulated
+async def test_full_store_warns_then_refuses_new_jobs_and_finishes_the_others(mesh):
+    node = await serving(mesh, hoard, keep, approve, store_limit_bytes=MIB)
+    for name in "first", "second":
+        running = await fill(node, 3)
+        assert "KiB of 1.0 MiB" in problems(node)["store_full"]
+        waiting = await node.remote(approve).spawn_as(name, "tea")
+        last = await fill(node, 1)
+
+        caller = await mesh.node(name, client=True)
+        with pytest.raises(zmesh.BacklogFull, match=REFUSAL):
+            await caller.remote(keep).spawn(b"")
+        assert [finding.is_well for finding in await doctor.problems(caller)].count(False) == 1
+        assert not (await caller.remote(approve).spawn_as(name, "tea")).is_new
+        assert await waiting.cancel()
+        with pytest.raises(zmesh.BacklogFull, match=REFUSAL):
+            await waiting.retry()
+        async with caller.coordinator.lock("door"):
+            for job in running, last:
+                await job.answer(True)
+                assert await job.result() == b"child"
+
+        await asyncio.sleep(5)
+        assert problems(node) == problems(caller) == {}
+
+
+@simulated
+async def test_strong_keys_and_actors_can_change_but_not_grow_in_a_full_store(mesh):
+    node = await serving(mesh, hoard, Note, store_limit_bytes=MIB)
+    key = node.state.strong("old")
+    resize = node.remote(Note.resize, key="old")
+    await key.put(bytes(5000))
+    await resize(5000)
+    await fill(node)
+    for write in (
+        key.put(bytes(5001)),
+        resize(5001),
+        node.state.strong("new").put(b""),
+        node.state.put("new", b"", consistency=zmesh.ConsistencyLevel.STRONG),
+        node.remote(Note.resize, key="new")(1),
+    ):
+        with pytest.raises(zmesh.MinorityPartition, match=REFUSAL):
+            await write
+    for size in 5000, 1, 1000:
+        await key.put(bytes(size))
+        await resize(size)
+    await key.delete()
+
+
+@simulated
+async def test_burst_stays_within_the_budget(mesh):
+    node = await mesh.node("worker", store_limit_bytes=MIB)
+    await node.state.strong("first").put(b"")
+    caller = await mesh.node("caller", client=True)
+    writes = (caller.state.strong(str(number)).put(bytes(100 * KIB)) for number in range(30))
+    outcomes = await asyncio.gather(*writes, return_exceptions=True)
+    assert sum(isinstance(outcome, zmesh.MinorityPartition) for outcome in outcomes) == 20
+
+
+@simulated
+async def test_scheduled_run_waits_for_room(mesh):
+    has_run = asyncio.Event()
+
+    @zmesh.function(durable=True, schedule="* * * * *")
+    async def tick() -> None:
+        has_run.set()
+
+    node = await serving(mesh, hoard, keep, store_limit_bytes=MIB)
+    job = await fill(node)
+    await node.serve(tick)
+    await asyncio.sleep(65)
+    assert "too full" in problems(node)["schedule_overdue"]
+    assert not has_run.is_set()
+    await job.answer(True)
+    await has_run.wait()
+
+
+@simulated
+async def test_oldest_finished_jobs_make_room_after_five_minutes_even_without_a_worker(mesh):
+    node = await mesh.node("worker", store_limit_bytes=MIB)
+    jobs = []
+    for name in "edcba":
+        agent = await node.serve(keep, name=name)
+        jobs.append(await node.remote(name).spawn(data=bytes(190 * KIB)))
+        await jobs[-1].result()
+        await agent.close()
+    await asyncio.sleep(290)
+    assert len(await node.jobs.list()) == 5
+    await asyncio.sleep(80)
+    assert [status.function for status in await node.jobs.list()] == ["a", "b", "c"]
+    assert problems(node) == {}
+    with pytest.raises(zmesh.UnknownJob, match=r"deleted because the store used .* of 1.0 MiB"):
+        await jobs[0].result()
+
+
+@simulated
+async def test_few_finished_jobs_are_kept_in_a_full_store(mesh):
+    node = await serving(mesh, hoard, keep, store_limit_bytes=MIB)
+    job = await node.remote(keep).spawn(bytes(50 * KIB))
+    await fill(node)
+    await asyncio.sleep(370)
+    assert len(await job.result()) == 50 * KIB
+
+
+@pytest.mark.parametrize("setting", ["store_limit_bytes", "durable_limit_bytes"])
+@simulated
+async def test_deleted_result_names_the_limit_of_the_worker(mesh, setting):
+    node = await serving(mesh, keep, **{setting: MIB})
+    for name in "abc":
+        await (await node.remote(keep).spawn_as(name, bytes(100 * KIB))).result()
+    caller = await mesh.node("caller", client=True)
+    await asyncio.sleep(1)
+    with pytest.raises(zmesh.UnknownJob, match=f"size limit of 256.0 KiB: raise {setting}"):
+        await caller.remote(keep).job("a").status()
+
+
+@simulated
+async def test_store_beyond_a_lowered_durable_limit_is_reported_but_refuses_nothing(mesh):
+    node = await serving(mesh, hoard, durable_limit_bytes=MIB)
+    await fill(node, 54)
+    assert problems(node) == {}
+    await fill(node, 1)
+    assert "set store_limit_bytes" in problems(node)["store_full"]
+    await fill(node, 0)
+
+
+@simulated
+async def test_nearly_full_queue_is_reported_until_it_has_room(mesh):
+    node = await mesh.node("worker", store_limit_bytes=MIB)
+    caller = await mesh.node("caller", client=True)
+    for _ in range(14):
+        assert problems(caller) == {}
+        await caller.remote(keep).spawn(bytes(15 * KIB))
+    assert "the job queue of keep uses 208.0 KiB of 256.0 KiB (81%)" in problems(caller)["queue_full"]
+
+    report = await status_report(node)
+    assert report.lines[-1] == "  the job queue of keep uses 224.0 KiB of 256.0 KiB (87%)"
+    assert report.fields["queues"] == {"keep": {"used_bytes": 224 * KIB, "limit_bytes": 256 * KIB}}
+    metrics = exposition(node, "", await counted_jobs(node))[0].decode()
+    assert f'zmesh_store_bytes{{node_id="worker"}} {report.fields["usage"]["used_bytes"]}.0' in metrics
+    assert f'zmesh_job_queue_bytes{{function="keep",node_id="worker"}} {224 * KIB}.0' in metrics
+
+    await node.serve(keep)
+    await asyncio.sleep(5)
+    assert problems(node) == problems(caller) == {}

@@ -1,0 +1,217 @@
+"""The budget of the Raft store or etcd: how full it is, when to warn, and when to refuse new work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.config import DURABLE_LIMIT_BYTES, KIB, MIB, NetworkConfig
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import show_size
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.public import exported_from
+from zmesh.errors import MinorityPartition, NetworkError
+from zmesh.state.api.timeouts import TIMEOUT_S
+
+DEFAULT_LIMIT_BYTES: Final = 2048 * MIB
+KEY_BYTES: Final = 400  # the memory that a replica needs for a key, beside its name and value
+FUNCTION_DIVISOR: Final = 4  # a function's queue may use a quarter of the budget, and so may its finished jobs
+WARNING_RATIO: Final = 0.8
+CHECK_INTERVAL_S: Final = 2.0  # while a warning lasts
+MAX_AGE_S: Final = 15.0  # of a measurement; each renewal of a session in the Raft store brings one sooner
+UNMEASURED_DIVISOR: Final = 32  # a node admits at most this fraction of the budget between two measurements
+SMALL_VALUE_BYTES: Final = KIB  # up to which an existing value, such as a counter, may grow in a full store
+SMALL_STORE_BYTES: Final = 16 * MIB  # is not worth a warning about ``durable_limit_bytes``
+RAFT_REMEDY: Final = "finish or cancel jobs, delete strong keys or actors, or raise store_limit_bytes on all nodes"
+ETCD_REMEDY: Final = (
+    "run etcdctl compact, etcdctl defrag and etcdctl alarm disarm, or raise etcd's --quota-backend-bytes, and "
+    "store_limit_bytes if it is set"
+)
+
+
+@exported_from("zmesh")
+class StoreUsage(Struct, frozen=True, gc=False):
+    """How full the Raft store or etcd is. ``str(usage)`` gives a string such as "1.5 GiB of 2.0 GiB (75%)"."""
+
+    used_bytes: int = 0
+    """The size of all keys and values. For etcd, this includes old revisions and the data of other programs."""
+    limit_bytes: int = 0
+    """The size at which new work is refused; 0 if there is no store yet, or it does not report its size."""
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether at least 80% of the limit is used."""
+        return 0 < WARNING_RATIO * self.limit_bytes <= self.used_bytes
+
+    def __str__(self) -> str:
+        if not self.limit_bytes:
+            return "an unknown part of its limit"
+        percent = 100 * self.used_bytes // self.limit_bytes
+        return f"{show_size(self.used_bytes)} of {show_size(self.limit_bytes)} ({percent}%)"
+
+
+class UsageWarning:
+    """The problem of a store or a queue that is nearly full. It polls while it lasts, so it ends on an idle node."""
+
+    def __init__(
+        self,
+        kind: IncidentKind,
+        source: str,
+        measure: Callable[[], Awaitable[object]],
+        incidents: IncidentLog,
+        tasks: Tasks,
+    ) -> None:
+        """``measure`` leads to a call of ``update``."""
+        self._kind = kind
+        self._source = source
+        self._measure = measure
+        self._incidents = incidents
+        self._tasks = tasks
+        self._reason = ""
+        self._polling: asyncio.Task[None] | None = None
+
+    def update(self, reason: str) -> None:
+        """Begin or renew the problem. An empty reason ends it at the next poll, so that it cannot flood the log."""
+        self._reason = reason
+        if reason:
+            self._incidents.begin(self._kind, source=self._source, reason=reason)
+            if self._polling is None or self._polling.done():
+                self._polling = self._tasks.spawn(self._poll(), "checking for free space")
+
+    async def _poll(self) -> None:
+        # A node that may no longer read the size stops reporting it.
+        with suppress(NetworkError):
+            while self._reason:
+                await asyncio.sleep(CHECK_INTERVAL_S)
+                with suppress(MinorityPartition):
+                    await self._measure()
+        self._incidents.end(self._kind, source=self._source)
+
+
+class StoreBudget:
+    """One node's admission control for the store.
+
+    The Raft leader attaches the store's usage to its replies, and etcd is asked for it. A node checks new work against
+    that before it sends anything. Replicas apply every command regardless, so they cannot diverge, whatever their
+    versions and settings. Work that was admitted can exceed the limit, since it has to finish to free its space.
+    """
+
+    def __init__(
+        self, measure: Callable[[float], Awaitable[None]], clock: Callable[[], float], incidents: IncidentLog
+    ) -> None:
+        """``measure`` takes a timeout, and leads to a call of ``update``."""
+        self.usage = StoreUsage()
+        self.configured_bytes: int | None = None
+        # The job service sets ``is_in_job`` and ``make_room``.
+        self.is_in_job: Callable[[], bool] = lambda: False
+        self.make_room: Callable[[], Awaitable[None]] | None = None
+        self._making_room: asyncio.Task[None] | None = None
+        self._durable_limit_bytes = DURABLE_LIMIT_BYTES
+        self._is_etcd = False
+        self._measure = measure
+        self._clock = clock
+        self._tasks = Tasks(incidents)
+        self._warning = UsageWarning(IncidentKind.STORE_FULL, "store", self.measure, incidents, self._tasks)
+        self._measurements: dict[float, asyncio.Event] = {}
+        self._measured_at = -inf
+        self._unmeasured_bytes = 0
+        self._in_flight_bytes = 0
+
+    def configure(self, config: NetworkConfig) -> None:
+        self.configured_bytes = config.store_limit_bytes
+        self._is_etcd = config.strong is not None
+        # Before there was ``store_limit_bytes``, programs have limited their jobs with ``durable_limit_bytes``.
+        if config.store_limit_bytes is None:
+            self._durable_limit_bytes = config.durable_limit_bytes
+
+    @property
+    def own_limit_bytes(self) -> int:
+        """The limit that this node announces when it is the Raft leader."""
+        return self.configured_bytes or max(DEFAULT_LIMIT_BYTES, 2 * self._durable_limit_bytes)
+
+    @property
+    def function_limit_bytes(self) -> int:
+        """The limit of one function's queue, and also that of its finished jobs."""
+        if self._durable_limit_bytes != DURABLE_LIMIT_BYTES:
+            return self._durable_limit_bytes // FUNCTION_DIVISOR
+        leaders_bytes = 0 if self._is_etcd else self.usage.limit_bytes
+        return (self.configured_bytes or leaders_bytes or DEFAULT_LIMIT_BYTES) // FUNCTION_DIVISOR
+
+    @property
+    def function_limit_setting(self) -> str:
+        """The setting from which ``function_limit_bytes`` is derived."""
+        return "store_limit_bytes" if self._durable_limit_bytes == DURABLE_LIMIT_BYTES else "durable_limit_bytes"
+
+    def update(self, usage: StoreUsage) -> None:
+        """Record a measurement, and begin or end the warning."""
+        self.usage = usage
+        self._measured_at = self._clock()
+        self._unmeasured_bytes = 0
+        reason = ""
+        is_lowered = self._durable_limit_bytes < DURABLE_LIMIT_BYTES
+        if usage.is_nearly_full:
+            reason = self._explain("and refuses new jobs, strong keys and actors at its limit")
+            if self.make_room is not None and (self._making_room is None or self._making_room.done()):
+                self._making_room = self._tasks.supervise("making room in the store", self.make_room)
+        elif is_lowered and usage.used_bytes > max(self._durable_limit_bytes, SMALL_STORE_BYTES):
+            reason = (
+                f"the store uses {usage}, which exceeds this node's durable_limit_bytes. That setting does not limit "
+                "step results, strong keys or actors: set store_limit_bytes on all nodes"
+            )
+        self._warning.update(reason)
+
+    def _explain(self, consequence: str) -> str:
+        store, remedy = ("etcd", ETCD_REMEDY) if self._is_etcd else ("Raft", RAFT_REMEDY)
+        return f"the {store} store uses {self.usage}, {consequence}: {remedy}"
+
+    async def measure(self, timeout_s: float = TIMEOUT_S) -> StoreUsage:
+        """Ask the store. Raises ``MinorityPartition``. Concurrent calls with the same timeout share one request."""
+        running = self._measurements.get(timeout_s)
+        if running is not None:
+            await running.wait()
+            return self.usage
+        self._measurements[timeout_s] = asyncio.Event()
+        try:
+            await self._measure(timeout_s)
+        finally:
+            self._measurements.pop(timeout_s).set()
+        return self.usage
+
+    @asynccontextmanager
+    async def admit(self, size: int, timeout_s: float) -> AsyncIterator[str]:
+        """Reserve bytes while a block writes new work. Yields "" if they fit, and otherwise the cause and remedy.
+
+        Raises ``MinorityPartition``. What a running job writes always fits.
+        """
+        if not size or self.is_in_job():
+            yield ""
+            return
+        size += KEY_BYTES
+        is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR
+        if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
+            await self.measure(timeout_s)
+        if self._exceeds(size):
+            yield self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more")
+            return
+        self._in_flight_bytes += size
+        try:
+            yield ""
+        finally:
+            self._in_flight_bytes -= size
+            self._unmeasured_bytes += size
+
+    def _exceeds(self, size: int) -> bool:
+        return 0 < self.usage.limit_bytes < self.usage.used_bytes + self._in_flight_bytes + size
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+
+def is_growth(before: bytes | None, after: bytes) -> bool:
+    """Whether a full store refuses to replace a value with another. ``before`` is None for a new key."""
+    return before is None or len(after) > max(len(before), SMALL_VALUE_BYTES)
