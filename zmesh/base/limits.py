@@ -55,3 +55,10 @@ MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
 
 MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024  # a view of 16,384 members with certificates of 1 KiB each; members only
 MAX_INTRODUCTION_BYTES: Final = 16 * 1024  # from strangers: a certificate chain of 4 KiB, 16 hosts, and room to grow
+
+
+class DefaultTimeout(float):
+    """A timeout that the user has not chosen, which may be extended while the store is starting or making progress.
+
+    Any other number is a strict limit, even if it has the same value or was computed from this one.
+    """

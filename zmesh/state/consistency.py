@@ -12,11 +12,10 @@ import msgspec
 from msgspec import Meta
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER
+from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
 from zmesh.state.api.shared_state import Seen
-from zmesh.state.api.timeouts import DefaultTimeout
 from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn

@@ -20,9 +20,10 @@ import msgspec
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
 from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, reason_of, ssl_error_behind
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.portability import keep_alive
-from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.base.process.tasks import cancel_and_wait, sliding_timeout
 from zmesh.errors import (
     ConfigurationError,
     LeaseGone,
@@ -46,6 +47,9 @@ QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
 # Concurrent requests for one path; further ones wait. Each may need a TLS handshake, and all of those must finish
 # within ``ATTEMPT_S`` on a busy machine, because an attempt that times out discards its connection.
 MAX_REQUESTS: Final = 32
+LARGE_BYTES: Final = 8192  # a larger request or response may be slow only because of its size
+MAX_LARGE_REQUESTS: Final = 4  # in addition to those; this limits the bytes in flight
+MAX_TRANSFER_S: Final = 120.0  # for a large request to a member that answers others
 ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
 FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured from zero
 RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
@@ -77,6 +81,8 @@ class EtcdClient:
     member has answered, it backs off and doubles the timeout of each attempt. A request may therefore take effect more
     than once. The header ``hasleader`` makes a member without a leader fail at once, because another member may have
     one.
+
+    A large request is not repeated while its member answers small ones, nor a response while its bytes arrive.
     """
 
     def __init__(
@@ -98,6 +104,10 @@ class EtcdClient:
         self._streams: dict[aiohttp.StreamReader, None] = {}
         # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
         self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
+        self._large_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
+        # These are times of the event loop, by path: of the last answer, and of the last progress of a large transfer.
+        self._finished_at: dict[str, float] = {}
+        self._transferred_at: dict[str, float] = {}
         self._error: NetworkError | None = None
 
     # -- the present member --------------------------------------------------------------------------------------------
@@ -128,17 +138,33 @@ class EtcdClient:
         return decode(await self.ask_for_bytes(path, encode(request), timeout_s), kind)
 
     async def ask_for_bytes(self, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Like ``ask``, with JSON for the request and the response."""
+        """Like ``ask``, with JSON for the request and the response.
+
+        A ``DefaultTimeout`` does not count the wait behind requests that succeed, or the time of large transfers.
+        """
         self._check_open()
         reasons: Reasons = {}
         attempt_s = min(self._attempt_s, timeout_s / 2)
-        deadline = asyncio.get_running_loop().time() + timeout_s
+        now = asyncio.get_running_loop().time
+        began_at = now()
         is_queued = True
-        try:
+
+        def remaining_s() -> float:
+            nonlocal began_at
+            progress_at = NEVER
+            if isinstance(timeout_s, DefaultTimeout):
+                progress_at = self._transferred_at.get(path, NEVER)
+                if is_queued:
+                    began_at = max(began_at, progress_at, self._finished_at.get(path, NEVER))
+            deadline = max(began_at, min(progress_at, began_at + MAX_TRANSFER_S)) + timeout_s
             # A request that left the queue just before its deadline would only cost a connection.
-            async with asyncio.timeout_at(deadline - attempt_s) as timeout, self._slots[path]:
+            return deadline - now() - (attempt_s if is_queued else 0.0)
+
+        slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
+        try:
+            async with sliding_timeout(remaining_s), slots:
+                remaining_s()  # This records the progress that has freed the slot.
                 is_queued = False
-                timeout.reschedule(deadline)
                 return await self._ask_all(path, request, attempt_s, reasons)
         except TimeoutError:
             if is_queued and not self.is_failing:
@@ -197,20 +223,47 @@ class EtcdClient:
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
         token = self.token
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+
+        def postpone() -> None:
+            nonlocal deadline
+            self._transferred_at[path] = now()
+            deadline = now() + max(timeout_s, QUIET_S)
+
+        checking = asyncio.create_task(self._while_alive(endpoint, postpone)) if len(request) > LARGE_BYTES else None
+        body = bytearray()
         try:
-            async with asyncio.timeout(timeout_s):
+            async with sliding_timeout(lambda: deadline - now()):
                 token = await self._token_from(endpoint)
                 async with await self._post(endpoint, path, request, token) as response:
-                    data = await response.read()
+                    async for chunk in response.content.iter_any():
+                        body += chunk
+                        if len(body) > LARGE_BYTES:
+                            postpone()
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             raise self._unavailable(endpoint, error) from None
+        finally:
+            if checking is not None:
+                await cancel_and_wait([checking])
+        data = bytes(body)
         self._answered_at[endpoint] = self._clock()
         last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
         if response.status != OK or last.startswith(FAILURE):
             raise self._handle_token_failure(failure_of(endpoint, last), token)
         self._leaderless_at = NEVER
         self.is_failing = False
+        self._finished_at[path] = now()
         return data
+
+    async def _while_alive(self, endpoint: str, postpone: Callable[[], None]) -> None:
+        """Call ``postpone`` whenever a member answers a check. The progress of an upload cannot be seen directly."""
+        until = self._clock() + MAX_TRANSFER_S
+        while self._error is None and self._clock() < until:
+            await asyncio.sleep(ATTEMPT_S / 4)
+            with suppress(MemberUnavailable):
+                await self._check(endpoint, ATTEMPT_S / 4)
+                postpone()
 
     async def _post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
         headers = HEADERS | {"Authorization": token} if token else HEADERS
@@ -370,9 +423,9 @@ class EtcdClient:
             except TimeoutError:
                 await self._check(endpoint)
 
-    async def _check(self, endpoint: str) -> None:
+    async def _check(self, endpoint: str, recent_s: float = QUIET_S) -> None:
         """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
-        if self._clock() - self._answered_at.get(endpoint, 0.0) <= QUIET_S:
+        if self._clock() - self._answered_at.get(endpoint, 0.0) <= recent_s:
             return
         try:
             await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)

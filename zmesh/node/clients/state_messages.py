@@ -6,12 +6,12 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, write
 from zmesh.node.clients.messages import Op, Options, Request
 from zmesh.state.api.strong_keys import Fence
-from zmesh.state.api.timeouts import DefaultTimeout
 from zmesh.state.protocol.crdt import ItemKind
 
 # However short the timeout of an operation is, a busy node gets this long to accept the client.

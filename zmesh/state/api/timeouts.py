@@ -6,17 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+from zmesh.base.limits import DefaultTimeout
 from zmesh.errors import MinorityPartition, RequestTimeout
 
 # A watch waits at least this long for the current value, because the first use of a store creates the store.
 FIRST_VALUE_S: Final = 30.0
-
-
-class DefaultTimeout(float):
-    """A timeout that the user has not chosen, and that may therefore be extended while the store is starting.
-
-    Any other number is a strict limit, even if it has the same value or was computed from this one.
-    """
 
 
 TIMEOUT_S: Final[float] = DefaultTimeout(5.0)

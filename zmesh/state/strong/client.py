@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import nearest
 from zmesh.base.incidents import IncidentLog
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.process.tasks import sliding_timeout
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.security.policy.enforcer import PausedWatches
-from zmesh.state.api.timeouts import TIMEOUT_S, DefaultTimeout
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
 from zmesh.state.protocol.kv_codec import (
     ASKS_PROGRESS,

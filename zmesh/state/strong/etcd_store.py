@@ -40,6 +40,7 @@ from zmesh.base.http.etcd_client import (
     end_of,
 )
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import StrongPart
 from zmesh.errors import (
@@ -257,9 +258,13 @@ class EtcdStore(StrongStore):
             return await self._transact_unguarded(txn, timeout_s)
         self.has_written = True
         deadline = self.clock() + timeout_s
+
+        def remaining_s() -> float:
+            return timeout_s if isinstance(timeout_s, DefaultTimeout) else deadline - self.clock()
+
         while True:
             session = await self._open_session(deadline)
-            done = await self._transact_in(session, txn, deadline)
+            done = await self._transact_in(session, txn, remaining_s)
             if done is not None:
                 return done
             session.end()
@@ -268,25 +273,25 @@ class EtcdStore(StrongStore):
         response = await self._ask(unguarded(txn, self._keys), timeout_s)
         return TxnDone(response.succeeded, response.header.revision, self._keys.answers(response.responses))
 
-    async def _transact_in(self, session: EtcdSession, txn: Txn, deadline: float) -> TxnDone | None:
+    async def _transact_in(self, session: EtcdSession, txn: Txn, remaining_s: Callable[[], float]) -> TxnDone | None:
         """Returns None if nothing happened, because the session's lease ended."""
         guard = session.take()
         try:
-            response = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), deadline - self.clock())
+            response = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), remaining_s())
         except LeaseGone as error:
-            if await self._lease_exists(session.lease.lease_id, deadline):
+            if await self._lease_exists(session.lease.lease_id, remaining_s()):
                 raise  # the transaction itself names a lease that ended
             if error.is_repeated:
                 raise _unknown() from None
             return None
         if not response.succeeded:
-            return await self._recover_result(session, guard, txn, response, deadline)
+            return await self._recover_result(session, guard, txn, response, remaining_s())
         session.give_back(guard)
         inner = response.responses[0].response_txn or TxnResponse()
         return TxnDone(inner.succeeded, response.header.revision, self._keys.answers(inner.responses[:-1]))
 
     async def _recover_result(
-        self, session: EtcdSession, guard: TransactionGuard, txn: Txn, response: TxnResponse, deadline: float
+        self, session: EtcdSession, guard: TransactionGuard, txn: Txn, response: TxnResponse, timeout_s: float
     ) -> TxnDone:
         """Restore the result of an attempt that took effect, but whose answer was lost, from etcd's history."""
         found = response.responses[0].response_range
@@ -298,7 +303,7 @@ class EtcdStore(StrongStore):
         operations = txn.then if succeeded else txn.else_
         question = history_of(operations, self._keys, written.mod_revision)
         try:
-            history = await self._ask(question, deadline - self.clock())
+            history = await self._ask(question, timeout_s)
         except RevisionGone:
             raise MinorityPartition(
                 "the request succeeded, but its result is lost because etcd has since compacted its history"
@@ -338,10 +343,9 @@ class EtcdStore(StrongStore):
         granted = await self.gateway.grant_lease(ttl_s, timeout_s)
         return HeldLease(granted.ID, granted.TTL / GRACE, asked_at)
 
-    async def _lease_exists(self, lease: int, deadline: float) -> bool:
+    async def _lease_exists(self, lease: int, timeout_s: float) -> bool:
         question = LeaseRequest(lease)
-        left_s = deadline - self.clock()
-        return (await self.gateway.ask("/v3/lease/timetolive", question, LeaseTimeToLive, left_s)).TTL >= 0
+        return (await self.gateway.ask("/v3/lease/timetolive", question, LeaseTimeToLive, timeout_s)).TTL >= 0
 
     async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
         return await self.gateway.renew_leases(leases, timeout_s)
