@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Final
 
 from zmesh.base.limits import KIB, MIB
@@ -41,9 +41,9 @@ class ByteWindow:
         self._released = asyncio.Event()
 
     @asynccontextmanager
-    async def reserve(self, size: int, remaining_s: Callable[[], float]) -> AsyncIterator[None]:
+    async def reserve(self, size: int, remaining_s: Callable[[], float] | None = None) -> AsyncIterator[None]:
         """Wait for room, and occupy it during the block. Raises ``TimeoutError`` if no time remains for waiting."""
-        async with sliding_timeout(remaining_s), self._turn:
+        async with sliding_timeout(remaining_s) if remaining_s else nullcontext(), self._turn:
             while self._used_bytes >= WINDOW_BYTES:
                 self._released.clear()
                 await self._released.wait()

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.directed import directed
-from zmesh import MinorityPartition
+from zmesh import MinorityPartition, function
 from zmesh.node.network import node_of
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Get, Put, Range, Txn
@@ -163,3 +163,37 @@ async def test_a_burst_continues_at_the_next_leader_and_a_chosen_timeout_is_kept
     a.host.kill()
     assert [done.answers for done in await writes] == [(1,)] * 24
     assert x.statistics.bytes_sent < 1.3 * 24 * len(VALUE)
+
+
+@function(durable=True)
+async def echo(document: bytes) -> bytes:
+    return document
+
+
+@pytest.mark.parametrize(("count", "size"), [(50, 300_000), (100, 30_000)])
+@long_directed
+async def test_arguments_and_results_of_a_burst_of_jobs_are_sent_once(mesh, count, size):
+    a, _, _, x = await start(mesh, "abc", "x")
+    await a.call(a.network.serve, echo)
+    mesh.world.network.apply(Rule(bytes_per_s=2_000_000))
+    jobs = await x.call(lambda: asyncio.gather(*(x.network.remote(echo).spawn(bytes(size)) for _ in range(count))))
+    assert await x.call(lambda: asyncio.gather(*(job.result() for job in jobs))) == [bytes(size)] * count
+    assert x.statistics.bytes_sent < MAX_COPIES * count * size
+    assert x.statistics.bytes_received < MAX_COPIES * count * size
+
+
+@long_directed
+async def test_large_spawns_fail_together_during_an_outage_and_succeed_after_it(mesh):
+    *_, x = await start(mesh, "abc", "x")
+
+    def spawn():
+        return x.network.remote(echo).spawn(VALUE)
+
+    await x.call(spawn)
+    outage = Rule(("b", "c"), cut=True)
+    mesh.world.network.apply(outage)
+    spawns = asyncio.gather(*(x.call(spawn) for _ in range(20)), return_exceptions=True)
+    assert all(isinstance(outcome, MinorityPartition) for outcome in await asyncio.wait_for(spawns, TIMEOUT_S + 0.5))
+    mesh.world.network.lift(outage)
+    await asyncio.sleep(20.0)
+    await x.call(spawn)

@@ -145,8 +145,8 @@ class EtcdClient:
         self._check_open()
         reasons: Reasons = {}
         attempt_s = min(self._attempt_s, timeout_s / 2)
-        now = asyncio.get_running_loop().time
-        began_at = now()
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
         is_queued = True
 
         def remaining_s() -> float:
@@ -158,7 +158,7 @@ class EtcdClient:
                     began_at = max(began_at, progress_at, self._finished_at.get(path, NEVER))
             deadline = max(began_at, min(progress_at, began_at + MAX_TRANSFER_S)) + timeout_s
             # A request that left the queue just before its deadline would only cost a connection.
-            return deadline - now() - (attempt_s if is_queued else 0.0)
+            return deadline - loop.time() - (attempt_s if is_queued else 0.0)
 
         slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
         try:
@@ -223,18 +223,18 @@ class EtcdClient:
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
         token = self.token
-        now = asyncio.get_running_loop().time
-        deadline = now() + timeout_s
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
 
         def postpone() -> None:
             nonlocal deadline
-            self._transferred_at[path] = now()
-            deadline = now() + max(timeout_s, QUIET_S)
+            self._transferred_at[path] = loop.time()
+            deadline = loop.time() + max(timeout_s, QUIET_S)
 
         checking = asyncio.create_task(self._while_alive(endpoint, postpone)) if len(request) > LARGE_BYTES else None
         body = bytearray()
         try:
-            async with sliding_timeout(lambda: deadline - now()):
+            async with sliding_timeout(lambda: deadline - loop.time()):
                 token = await self._token_from(endpoint)
                 async with await self._post(endpoint, path, request, token) as response:
                     async for chunk in response.content.iter_any():
@@ -253,7 +253,7 @@ class EtcdClient:
             raise self._handle_token_failure(failure_of(endpoint, last), token)
         self._leaderless_at = NEVER
         self.is_failing = False
-        self._finished_at[path] = now()
+        self._finished_at[path] = loop.time()
         return data
 
     async def _while_alive(self, endpoint: str, postpone: Callable[[], None]) -> None:

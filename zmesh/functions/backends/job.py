@@ -107,9 +107,10 @@ class LocalJob:
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
             await store.wait_if_just_spawned(self.id)
         seen = None
-        with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
-            longest_s = float(store.timeout_s)  # not a ``DefaultTimeout``, which could outlast ``timeout_s``
-            seen = await store.snapshot(self.id, min(longest_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
+        # A job that has ended gives its result at once, however short the timeout.
+        with suppress(MinorityPartition, TimeoutError):
+            async with asyncio.timeout(None if timeout_s is None else max(MIN_READ_TIMEOUT_S, timeout_s)):
+                seen = await store.snapshot(self.id, store.timeout_s)
         if seen is not None and seen.record.has_ended:
             record = seen.record
             result = seen.result

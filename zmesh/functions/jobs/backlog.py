@@ -2,15 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Final
 
-from zmesh.errors import BacklogFull
+from zmesh.errors import BacklogFull, MinorityPartition
 from zmesh.functions.jobs.records import MAX_EXTRA_MIB, MAX_SIZE_CLASS, MIN_SIZE_CLASS, JobKeys, backlog_bytes
 from zmesh.state.budget import StoreUsage
+from zmesh.state.flow_control import ByteWindow
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
 GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
+LARGE_JOB_BYTES: Final = 32 * 1024  # a larger job renews its grant before its arguments are sent
+
+
+class LargeSpawns:
+    """Lets large jobs take turns. In a burst, most would otherwise be sent with a grant that others have used up."""
+
+    def __init__(self) -> None:
+        self._window = ByteWindow()
+        self._failure: MinorityPartition | None = None
+
+    @asynccontextmanager
+    async def turn(self, size: int) -> AsyncIterator[None]:
+        """If the store is unavailable, all waiting spawns fail together, and not one timeout after another."""
+        earlier = self._failure
+        async with self._window.reserve(size):
+            if self._failure is not earlier:
+                raise MinorityPartition(str(self._failure))
+            try:
+                yield
+            except MinorityPartition as error:
+                self._failure = error
+                raise
 
 
 class JobBacklog:

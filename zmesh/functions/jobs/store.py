@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import message_sources
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
@@ -29,7 +30,7 @@ from zmesh.errors import (
     WrongJobState,
 )
 from zmesh.functions.catalog import Catalog
-from zmesh.functions.jobs.backlog import JobBacklog
+from zmesh.functions.jobs.backlog import LARGE_JOB_BYTES, JobBacklog, LargeSpawns
 from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
 from zmesh.functions.jobs.diagnostics.attempts import (
     JOB_ATTEMPT,
@@ -52,6 +53,7 @@ from zmesh.functions.jobs.records import (
     JobRecord,
     StepRecord,
     absent,
+    backlog_bytes,
     children_in,
     item_at,
     page_at,
@@ -188,7 +190,8 @@ class JobStore(ABC):
             IncidentKind.QUEUE_FULL, function, self.count_free_bytes, runtime.incidents, runtime.tasks
         )
         self.retention = JobRetention(strong, self.keys, runtime)
-        self.timeout_s = runtime.with_min_wait(STORE_TIMEOUT_S)
+        self.timeout_s = DefaultTimeout(runtime.with_min_wait(STORE_TIMEOUT_S))
+        self._large_spawns = LargeSpawns()
         self.latest_revision = 0  # of the last change of a status that this node has made or seen
         self._processes = processes
         self._tasks = runtime.tasks
@@ -308,20 +311,24 @@ class JobStore(ABC):
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
         conditions = [unchanged(status_key, revision), *guards]
-        reads: list[Operation] = [Get(status_key), Range(keys.counts)]
-        for guard in guards:
-            reads.append(Get(guard.key))
+        reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in guards)]
         writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
-        async with aclosing(writer):
+        size = backlog_bytes(record.backlog_class)
+        needs_new_grant = size > LARGE_JOB_BYTES
+        async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
                 # This comes first, because a later grant would count jobs that the quota check has not.
                 has_room = self.backlog.has_room(record.backlog_class)
+                if needs_new_grant:
+                    has_room = replace(has_room, operand=0)
+                    needs_new_grant = False
                 if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
                 if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
                     otherwise += (Put(keys.directory_entry, b""),)
-                txn = Txn((*conditions, has_room), tuple(writes), otherwise)
+                # Without a grant, the transaction is certain to fail, and only reads the counters.
+                txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
                     self.record_revision(done.revision)
