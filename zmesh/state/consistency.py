@@ -403,7 +403,12 @@ class Strong:
         return found
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        return self._state_of((await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers)
+        while True:
+            found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
+            if isinstance(found, int) or not found.items:
+                return None
+            if item := await self._store.load(found.items[0], timeout_s):
+                return self._state_of((ReadResult((item,), more=False), writer))
 
     async def delete(self, key: str, timeout_s: float) -> None:
         await self._store.transact(Txn((), (Delete(key), Delete(f"{WRITER_PREFIX}{key}"))), timeout_s)

@@ -126,7 +126,7 @@ def _deletion(key: str, reference: ChunkReference, manifest_version: int) -> Txn
 async def collect_chunks(store: StrongStore, prefix: str) -> set[str]:
     """Delete the unused chunks of the keys with a prefix, without reading any. Returns the keys that still have some.
 
-    Any number of nodes may do this at any time. Raises the store's errors.
+    A key followed by a space selects that key. Any node may do this at any time. Raises the store's errors.
     """
     wall_ms, _ = message_sources.get()
     root = manifests_of(prefix)

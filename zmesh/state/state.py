@@ -263,7 +263,12 @@ class LocalState:
     async def strong_items(self, prefix: str, timeout_s: float) -> dict[str, bytes]:
         with marking_user_timeout(timeout_s):
             items, _ = await self.strong.items(prefix, timeout_s, skip=RESERVED_KEYS)
-        return {item.key: item.value for item in items if not item.key.startswith(RESERVED_KEYS)}
+            loaded = [
+                await self.strong.load(item, timeout_s) or await self.strong.value(item.key, timeout_s)
+                for item in items
+                if not item.key.startswith(RESERVED_KEYS)
+            ]
+        return {item.key: item.value for item in loaded if item is not None}
 
     async def keys(self, prefix: str) -> list[str]:
         store = self.weak

@@ -51,7 +51,7 @@ class Log:
             case "type":
                 self.lines.append(7)
             case "size":
-                self.lines.append("x" * 512 * 1024)
+                self.lines.append("x" * 17_000_000)
             case "attribute":
                 self.count = 1
             case "late":
@@ -142,7 +142,7 @@ async def test_failed_call_leaves_the_state_unchanged(mesh, route):
         ("deleting", zmesh.HandlerFailed, "Log.fail raised ValueError: deleting"),
         ("result", zmesh.HandlerFailed, "the result of Log.fail"),
         ("type", zmesh.HandlerFailed, r"does not match the types of its fields: .*lines\[2\]"),
-        ("size", zmesh.HandlerFailed, "MessageTooLarge: the state of Log .* the limit is 524,288"),
+        ("size", zmesh.HandlerFailed, "MessageTooLarge: the state of Log .* the limit is 16 MiB"),
         ("attribute", zmesh.HandlerFailed, "Log.count is not a field"),
         ("late", zmesh.RequestTimeout, "Log.fail"),
         (7, zmesh.InvalidArguments, "argument `how`"),
@@ -223,7 +223,7 @@ async def test_idle_state_leaves_memory_and_a_change_in_the_store_is_never_overw
     await hub.state.strong("Log/k").delete()
     with pytest.raises(zmesh.HandlerFailed, match="'Log/k' has changed in the store"):
         await add("rejected")
-    assert await add("x" * 383 * 1024) == 1
+    assert await add("x" * (12 * 1024 - 1) * 1024) == 1
     assert not inspect_node(hub).incidents_of("actor_state_large")
     assert await add("x" * 1024) == 2
     assert inspect_node(hub).incidents_of("actor_state_large")

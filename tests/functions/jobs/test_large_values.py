@@ -6,6 +6,7 @@ import dataclasses
 import json
 import random
 import uuid
+from contextlib import aclosing
 
 import pytest
 
@@ -33,9 +34,9 @@ async def chunk_keys(node):
 
 
 async def first_chunk(node, prefix):
-    """Wait until a chunk is stored."""
-    while not (await store_of(node).items(f"{prefix}chunk/0/", 5.0))[0]:
-        pass
+    """Wait until a chunk is stored, and return it."""
+    async with aclosing(store_of(node).watch_prefix(f"{prefix}chunk/0/", 1)) as changes:
+        return (await anext(changes))[0].value
 
 
 async def stored_bytes(node):
@@ -214,3 +215,22 @@ async def test_chunks_need_the_permissions_of_their_value(mesh):
     for operation in forbidden:
         with pytest.raises(zmesh.Refused):
             await store_of(phone).execute(Txn((), (operation,)), 5.0)
+
+
+@simulated
+async def test_an_upload_continues_after_an_outage(mesh):
+    @zmesh.function(durable=True)
+    async def draw() -> bytes:
+        return IMAGE * 8
+
+    desk = await mesh.node("desk")
+    job = await desk.remote(draw).spawn()
+    await serving(mesh, draw)
+    async with aclosing(store_of(desk).watch_prefix("~job/draw/chunk/1/", 1)) as changes:
+        (second,) = await anext(changes)
+    with mesh.simulation.partition("worker"):
+        await asyncio.sleep(8)
+    assert not (await job.status()).has_ended
+    assert await job.result() == IMAGE * 8
+    (first,), _ = await store_of(desk).items("~job/draw/chunk/0/", 5.0)
+    assert first.mod_revision < second.mod_revision

@@ -10,6 +10,7 @@ and only while its host holds its lease (docs/design/15-work-done-once.md).
 - ``table``: this node's copy of the table, and the plan that balances it.
 - ``host``: this node's lease, and the slots that it claims and hands over.
 - ``runner``: starts the agents of this node's slots, gives them their turns, and stops them.
+- ``states``: reads and writes the agents' states, in chunks if they are large.
 - ``turns``: one turn of an agent, and the detection of deadlocks between agents.
 """
 

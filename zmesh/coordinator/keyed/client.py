@@ -105,7 +105,7 @@ class KeyedAgents:
         self._request_timeout_s = request_timeout_s
         self._table = SlotTable(name, store, is_gone)
         self._slots = self._table.slots
-        self._runner = None if factory is None else KeyedRunner(name, factory, store, runtime, idle_s)
+        self._runner = None if factory is None else KeyedRunner(self._table, factory, store, runtime, idle_s)
         # the handler of the agent that ``begin`` gets
         self.answer: Callable[[AgentMessage], bytes | Coroutine[Any, Any, bytes]]
         self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
@@ -341,8 +341,9 @@ class KeyedAgents:
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks.supervise(f"routing table of {self.name}", lambda: self._table.follow(known, self._reconcile))
         if self._runner is not None:
+            validity_s = self._validity_s
             entry = HostEntry(
-                self._process, agent.agent_id, is_resting, self._validity_s, self._validity_s, takes_probes=True
+                self._process, agent.agent_id, is_resting, validity_s, validity_s, takes_probes=True, reads_chunks=True
             )
             self._host = KeyedHost(
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended

@@ -24,7 +24,8 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.public import exported_from
-from zmesh.coordinator.keyed.table import SLOTS, slot_of
+from zmesh.coordinator.keyed.states import KeyedStates
+from zmesh.coordinator.keyed.table import SLOTS, SlotTable, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
@@ -124,8 +125,11 @@ class KeyedRunner:
     served, by calling ``serve``, ``vacate`` and ``drop``.
     """
 
-    def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float) -> None:
-        self._name = name
+    def __init__(
+        self, table: SlotTable, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float
+    ) -> None:
+        self.states = KeyedStates(store, table)
+        self._name = table.name
         self._factory = factory
         self._store = store
         self._incidents = runtime.incidents
@@ -145,9 +149,10 @@ class KeyedRunner:
         self._tasks = Tasks(runtime.incidents)
 
     def begin(self) -> None:
-        """Begin to check for idle and hung agents."""
+        """Begin to check for idle and hung agents, and for unused chunks."""
         self._tasks.supervise(f"idle agents of {self._name}", self._end_idle)
         self._tasks.supervise(f"hung agents of {self._name}", self._end_hung)
+        self._tasks.supervise(f"unused chunks of {self._name}", self.states.collect_forever)
 
     @property
     def running(self) -> int:
@@ -275,7 +280,7 @@ class KeyedRunner:
         key = running.name.key
         if fence is None:
             raise MinorityPartition(CUT_OFF)  # never: the turns of a slot that is not served are interrupted
-        state = StrongValue(self._store, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
+        state = StrongValue(self.states, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
         context = copy_context()  # tasks that the agent starts now do not belong to its first request
         context.run(DEADLINE.set, None)
         context.run(TURN.set, None)
@@ -471,6 +476,7 @@ class KeyedRunner:
                 self._held_until = 0.0
             slot.fence = fence
             slot.is_open = True
+            self.states.collection_due.set()  # The previous owner may have crashed during a write.
 
     def drop(self, number: int) -> None:
         """Stop serving a slot now: reject its requests, cancel its handlers, and stop its agents."""

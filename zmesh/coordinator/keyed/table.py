@@ -36,6 +36,7 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     validity_s: float = VALIDITY_S  # how long each renewal of the node's lease is valid
     min_validity_s: float = 0.0  # the value of ``validity_s`` while renewals are quick; 0 if it is constant
     takes_probes: bool = False  # the node answers a ``DeadlockProbe``
+    reads_chunks: bool = False  # the node can read a state that is stored in chunks
 
 
 class RegisteredHost(msgspec.Struct, frozen=True):

@@ -47,7 +47,7 @@ from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.budget import is_growth
-from zmesh.state.protocol.kv_store import VALUE_BYTES
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 # The error type with which a host declines a forwarded call that it has not begun.
 NOT_OWNER: Final = "zmesh.NotOwner"
@@ -56,7 +56,7 @@ OWNER_TIMEOUT_S: Final = 30.0
 # How many items of a forwarded stream may wait in the forwarding node.
 FORWARDED_AHEAD: Final = 64
 # State of this size is reported, so that operators learn of the limit before calls fail.
-LARGE_STATE_BYTES: Final = VALUE_BYTES * 3 // 4
+LARGE_STATE_BYTES: Final = 12 * 1024 * 1024
 
 
 class ForwardedCall(msgspec.Struct, array_like=True):
@@ -309,13 +309,12 @@ class ActorHost:
 
     async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
         """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
-        store = self._router.store
         size = len(data) if is_growth(state.cached or None, data) else 0
         try:
-            async with store.budget.admit(size, TIMEOUT_S) as refusal:
+            async with self._router.store.budget.admit(size, TIMEOUT_S) as refusal:
                 if refusal:
                     return self._not_applied(call, MinorityPartition(refusal))
-                await state.save(store, data)
+                await state.save(self._runner.states, data)
         except LockLost:
             return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
         except (Refused, RuntimeError) as error:
@@ -328,11 +327,11 @@ class ActorHost:
         if size < LARGE_STATE_BYTES:
             return
         reason = (
-            f"the state of {AgentKey(self.name, call.key)} needs {size:,} bytes, and the limit is {VALUE_BYTES:,}: "
+            f"the state of {AgentKey(self.name, call.key)} needs {size:,} bytes, and the limit is 16 MiB: "
             "remove old entries, or split the data over several keys"
         )
         self._runtime.incidents.report(IncidentKind.ACTOR_STATE_LARGE, source=self.name, reason=reason)
-        if size > VALUE_BYTES:
+        if size > MAX_VALUE_BYTES:
             raise MessageTooLarge(reason)
 
     # -- errors --------------------------------------------------------------------------------------------------------

@@ -14,14 +14,15 @@ from typing import Any
 
 from msgspec import DecodeError, Raw, msgpack
 
+from zmesh.state.strong.store import change
+from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
 from zmesh.functions.values.checks import set_class_defaults
 from zmesh.functions.values.graph import CLASS_DEFAULTS, Record
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
-from zmesh.state.strong.store import StrongStore, change
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, Txn
 
 Fields = dict[Any, Raw]
 
@@ -162,7 +163,7 @@ class ActorState:
                 self.cached = b"" if item is None else item.value.removeprefix(PACKED_MARK)
             return self.cached
 
-    async def save(self, store: StrongStore, data: bytes) -> None:
+    async def save(self, states: KeyedStates, data: bytes) -> None:
         """Replace the loaded state, or delete it if ``data`` is empty. Raises ``LockLost``, ``MinorityPartition``.
 
         The fence rejects the write of a former owner. The revision rejects a late write of this owner, which has timed
@@ -172,7 +173,8 @@ class ActorState:
         is_current = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, self._revision)
         operation = Put(key, PACKED_MARK + data) if data else Delete(key)
         try:
-            done = await change(store, (is_current,), (operation,), TIMEOUT_S, self._value.fence)
+            async with states.writer_for(operation) as writer:
+                done = await change(writer, (is_current,), (operation,), TIMEOUT_S, self._value.fence)
         except BaseException:
             self.cached = None
             raise

@@ -13,12 +13,11 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import Raw
 
-from zmesh import FunctionInfo, InvalidArguments, MessageTooLarge
+from zmesh import FunctionInfo, InvalidArguments
 from zmesh.gateway.coercion import accepts_string, coerce_text, json_or_string
 from zmesh.gateway.json_input import decode_json, outline
 from zmesh.gateway.raw_json import (
     EMPTY_OBJECT,
-    MAX_DECODED_BYTES,
     compact,
     decoded,
     fields_of,
@@ -31,6 +30,7 @@ from zmesh.gateway.raw_json import (
     validated,
 )
 from zmesh.gateway.schemas import alternatives, linked
+from zmesh.state.protocol.chunks import checked_size
 
 P = TypeVar("P", bound="A2AParams")
 Json = dict[str, Any]
@@ -339,13 +339,10 @@ def _standard_base64(raw: str) -> str:
 
 
 def _encoded(value: object, *, for_job: str) -> bytes:
-    """``for_job`` names a value that a job would store. One that is far too large for that is refused at once."""
+    """``for_job`` names a value that a job would store. One that is too large for that is refused at once."""
     json = compact(raw_of(value))
-    if for_job and len(json) > MAX_DECODED_BYTES:
-        raise MessageTooLarge(
-            f"{for_job}: {len(json):,} bytes, which is more than a job can store: keep large data in a file or a "
-            "database, and pass a reference to it"
-        )
+    if for_job:
+        checked_size(json, for_job)
     return _WHOLE_FRACTIONS.sub(rb"\1", json) if b".0" in json else json
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from zmesh.base.model import RESERVED_KEYS
 from zmesh.security.policy.enforcer import AccessControl, explain_unsealed
 from zmesh.security.policy.rules import ANYTHING, Act, pattern_below
-from zmesh.state.protocol.chunks import JOBS, STATE_CHUNKS, owner_of
+from zmesh.state.protocol.chunks import CHUNKS, JOBS, STATE_CHUNKS, owner_of
 from zmesh.state.protocol.kv_codec import (
     GroupAction,
     ManageGroup,
@@ -173,10 +173,12 @@ class StrongAccessCheck:
 
 
 def puts_of(txn: Txn) -> Iterator[Put]:
-    """The writes of a transaction to users' keys, in either branch."""
+    """The writes of a transaction to users' keys, in either branch. A first chunk stands for its whole value."""
     for operation in (*txn.then, *txn.else_):
         if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
             yield operation
+        elif isinstance(operation, Put) and operation.key.startswith(f"{STATE_CHUNKS}{CHUNKS}0/"):
+            yield Put(owner_of(operation.key), operation.value)
 
 
 def needs_of(txn: Txn) -> Iterator[Need]:

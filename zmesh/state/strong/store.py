@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -64,6 +64,12 @@ REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy i
 ELSEWHERE: Final = (
     "this mesh uses an external store instead of the built-in Raft store: manage it with that store's own tools"
 )
+
+
+class Transactor(Protocol):
+    """A store, or a ``ChunkWriter`` above it."""
+
+    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone: ...
 
 
 class StrongStore(ABC):
@@ -241,7 +247,7 @@ class StrongStore(ABC):
             raise unexpected(done)
         return found.items[0] if found.items else None
 
-    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
+    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None, writer: Transactor | None = None) -> TxnDone:
         """Like ``change``, within the store's budget. The keys that it writes are deleted after ``ttl_s``."""
         puts = [each for each in txn.then if isinstance(each, Put) and not each.key.startswith(RESERVED_KEYS)]
         async with self.budget.admit(sum(len(put.key) + len(put.value) for put in puts), timeout_s) as refusal:
@@ -252,18 +258,18 @@ class StrongStore(ABC):
                         before = await self.value(put.key, timeout_s)
                     if is_growth(None if before is None else before.value, put.value):
                         raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
-            return await self._commit(txn, timeout_s, fence, ttl_s)
+            return await self._commit(txn, timeout_s, fence, ttl_s, writer or self)
 
-    async def _commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None) -> TxnDone:
+    async def _commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None, writer: Transactor) -> TxnDone:
         if ttl_s is None:
-            return await change(self, txn.compares, txn.then, timeout_s, fence)
+            return await change(writer, txn.compares, txn.then, timeout_s, fence)
         deadline = self.clock() + timeout_s
         while True:
             lease = (await self.grant(_checked_ttl(ttl_s), timeout_s, lambda: None)).lease_id
             self.held_leases.stop_renewing(lease)
             leased = tuple(Put(each.key, each.value, lease) if isinstance(each, Put) else each for each in txn.then)
             try:
-                return await change(self, txn.compares, leased, timeout_s, fence)
+                return await change(writer, txn.compares, leased, timeout_s, fence)
             except LeaseGone as error:  # The write took longer than ``ttl_s``.
                 if error.is_repeated or self.clock() >= deadline:
                     raise
@@ -279,12 +285,17 @@ class StrongStore(ABC):
             with marking_user_timeout(timeout_s):
                 done = await self.read((Get(key),), timeout_s)
             found = done.answers[0]
-            yield done.revision, found.items[0].value if not isinstance(found, int) and found.items else None
+            if isinstance(found, int) or not found.items:
+                yield done.revision, None
+            elif item := await self.load(found.items[0], timeout_s):
+                yield done.revision, item.value
             since = done.revision + 1
         async with aclosing(self.watch_pausable(Get(key), since)) as batches:
             async for batch in batches:
-                for item in batch:
-                    yield item.mod_revision, item.value if item.version else None
+                for stored in batch:
+                    # A large value that has already been replaced is skipped, because its chunks are gone.
+                    if item := await self.load(stored, timeout_s):
+                        yield item.mod_revision, item.value if item.version else None
 
     def lock_backend(self, settings: LockSettings) -> LocalLock:
         return LocalLock(self, settings)
@@ -511,7 +522,7 @@ MAX_TTL_S: Final = 10 * 365 * 24 * 3600
 
 
 async def change(
-    client: StrongStore,
+    client: Transactor,
     compares: tuple[Compare, ...],
     operations: tuple[Operation, ...],
     timeout_s: float,

@@ -1,0 +1,92 @@
+"""``KeyedStates``: the backend of the ``StrongValue`` that each keyed agent gets. It stores a large state in chunks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import NoReturn
+
+from zmesh.coordinator.keyed.table import SlotTable
+from zmesh.coordinator.retry import retry_until_available
+from zmesh.errors import MessageTooLarge, NetworkError
+from zmesh.security.crypto.sealing import MAGIC, is_sealed
+from zmesh.state.api.strong_keys import Fence
+from zmesh.state.large_values import ABANDONED_AFTER_S, ChunkWriter, collect_chunks
+from zmesh.state.protocol.chunks import checked_size, needs_chunks
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, Txn, TxnDone
+from zmesh.state.strong.store import StrongStore
+
+
+class KeyedStates:
+    """The states of all agents with one name, as one host reads and writes them.
+
+    A write deletes the chunks of the state that it replaces. ``collect_forever`` deletes those that a crashed host or
+    another writer has left behind.
+    """
+
+    def __init__(self, store: StrongStore, table: SlotTable) -> None:
+        self.value = store.value
+        self.watch_value = store.watch_value
+        self.collection_due = asyncio.Event()
+        self._store = store
+        self._table = table
+        self._large_keys: set[str] = set()  # that may have chunks
+
+    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
+        """See ``StrongStore.commit``. The transaction writes one key. Raises ``MessageTooLarge``."""
+        (write,) = (each for each in txn.then if isinstance(each, Put | Delete))
+        compares = tuple([await self._by_revision(compare, timeout_s) for compare in txn.compares])
+        async with self.writer_for(write) as writer:
+            return await self._store.commit(Txn(compares, txn.then), timeout_s, fence, ttl_s, writer)
+
+    @asynccontextmanager
+    async def writer_for(self, write: Put | Delete) -> AsyncIterator[ChunkWriter]:
+        """Provide the writer for one write, and then delete the chunks that it has replaced."""
+        is_large = isinstance(write, Put) and self._is_large(write)
+        try:
+            async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
+                yield writer
+        finally:
+            if is_large and write.key not in self._large_keys:
+                self._large_keys.add(write.key)
+                self.collection_due.set()
+        if write.key in self._large_keys:
+            with suppress(NetworkError):
+                await collect_chunks(self._store, f"{write.key} ")
+
+    def _is_large(self, write: Put) -> bool:
+        if not needs_chunks(write.value):
+            return False
+        checked_size(write.value, f"the state {write.key!r}")
+        for host in self._table.hosts.values():
+            if not host.entry.reads_chunks:
+                raise MessageTooLarge(
+                    f"the state {write.key!r} has {len(write.value):,} bytes, but the limit is 512 KiB while a host "
+                    f"runs an earlier version of zmesh: upgrade {host.entry.process.partition(' ')[0]}"
+                )
+        return True
+
+    async def _by_revision(self, compare: Compare, timeout_s: float) -> Compare:
+        """The store cannot compare a large value, so the host does, and requires that the key stays unchanged."""
+        if not (isinstance(compare.operand, bytes) and needs_chunks(compare.operand)):
+            return compare
+        item = await self.value(compare.key, timeout_s)
+        if item is None or item.value != compare.operand:
+            return Compare(compare.key, CompareTarget.VERSION, Relation.LESS, 0)  # This is never true.
+        return Compare(compare.key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision)
+
+    async def collect_forever(self) -> NoReturn:
+        """Collect when ``collection_due`` is set, and then regularly for as long as there are any chunks."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ABANDONED_AFTER_S if self._large_keys else None):
+                    await self.collection_due.wait()
+            self.collection_due.clear()
+            with suppress(NetworkError):
+                self._large_keys = await retry_until_available(collect_chunks, self._store, f"{self._table.name}/")
+
+
+def _wrap_reference(write: Put, reference: bytes) -> bytes:
+    """The reference to a sealed value must satisfy a policy that requires sealing."""
+    return MAGIC + reference if is_sealed(write.value) else reference
