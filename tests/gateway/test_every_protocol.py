@@ -219,7 +219,7 @@ async def test_what_is_too_large_for_a_job_is_refused_before_it_is_decoded(desk)
     user = Protocols(desk)
     job_id = (await user.http("POST", "/v1/jobs/refund"))["id"]
     await asyncio.sleep(0.5)
-    rows = b"[%b{}]" % (b'{"a":[1.0]},' * (2 * MIB // 12))
+    rows = b"[%b{}]" % (b'{"a":[1.0]},' * (22 * MIB // 12))
     as_text = json.dumps(f'{{"rows": {rows.decode()}}}').encode()
     for path, body in (
         ("/v1/jobs/refund", b'{"rows": "ROWS"}'),
@@ -392,7 +392,7 @@ async def test_a_websocket_message_of_millions_of_invalid_ops_is_not_read_to_its
 @in_loop
 async def test_a_command_does_not_parse_a_file_that_is_far_too_large_for_a_job(tmp_path, line):
     path = tmp_path / "rows.json"
-    path.write_bytes(b"[" * (4 * MIB + 1))
+    path.write_bytes(b"[" * (32 * MIB + 1))
     async with Mesh(tmp_path) as mesh:
         report = await run_line(CommandContext(await mesh.node("desk"), 5.0, lambda _: None), line.format(path))
     assert report.fields["error"] == "MessageTooLarge"

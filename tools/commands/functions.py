@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
-MAX_JOB_FILE_BYTES: Final = 4 * 1024 * 1024  # eight times what a job stores, since whitespace does not count there
+MAX_JOB_FILE_BYTES: Final = 32 * 1024 * 1024  # twice what a job stores, since whitespace does not count there
 NAMED_LEVELS: Final = 6  # of lists and dicts in the name of a type
 SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
 _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
@@ -244,7 +244,7 @@ def check_job_files(files: Mapping[str, bytes]) -> None:
     size = sum(map(len, files.values()))
     if size > MAX_JOB_FILE_BYTES:
         raise MessageTooLarge(
-            f"the files have {size:,} bytes, which is more than a job can store: pass a reference to them"
+            f"the files have {size:,} bytes, but the limit for a job is 16 MiB: pass a reference to them"
         )
 
 

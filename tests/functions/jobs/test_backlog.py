@@ -38,7 +38,7 @@ def test_a_large_job_that_an_earlier_version_has_ended_frees_its_space(ended, us
 
 def test_each_unfinished_job_takes_the_size_of_its_class():
     backlog = JobBacklog("report", KEYS, 4096 * KIB)
-    spawned, unfinished = backlog.update(counters((10, 7, 2), (12, 3, 0), (20, 9, 8), (37, 5, 0), (9, 5, 0)))
+    spawned, unfinished = backlog.update(counters((10, 7, 2), (12, 3, 0), (20, 9, 8), (42, 5, 0), (9, 5, 0)))
     assert (spawned[10], spawned[11], spawned[20], unfinished) == (7, 0, 9, 9)
     assert backlog.free_bytes == (4096 - 5 - 3 * 4 - 1024) * KIB
 

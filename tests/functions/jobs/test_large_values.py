@@ -59,6 +59,8 @@ async def test_an_argument_and_a_result_can_have_16_mib(mesh):
     node = await serving(mesh, keep)
     data = (IMAGE * 16)[: 16 * MIB]
     assert await (await node.remote(keep).spawn(data)).result() == data
+    from_json = await node.jobs.spawn("keep", b'{"data": "%b"}' % base64.b64encode(data))
+    assert await from_json.result() == data
     with pytest.raises(zmesh.MessageTooLarge, match="the limit for one value is 16 MiB: split the data"):
         await node.remote(keep).spawn(data + bytes(64 * 1024))
 
@@ -161,6 +163,16 @@ async def test_the_backlog_counts_whole_mib_and_a_refused_spawn_stores_nothing(m
     await node.remote(keep).spawn(IMAGE * 2)
     with pytest.raises(zmesh.BacklogFull):
         await first.retry()
+
+
+@simulated
+async def test_large_json_arguments_must_be_an_object_even_without_a_worker(mesh):
+    node = await mesh.node("desk")
+    await node.remote(keep).spawn(b"")
+    text = b'"%b"' % base64.b64encode(IMAGE)
+    await node.jobs.spawn("keep", b'{"data": %b}' % text)
+    with pytest.raises(zmesh.InvalidArguments, match="must be a JSON object"):
+        await node.jobs.spawn("keep", text)
 
 
 @simulated

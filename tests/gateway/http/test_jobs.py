@@ -87,7 +87,7 @@ async def test_each_way_in_which_a_job_goes_wrong_has_its_status(desk):
         ("POST", "jobs/plain", None, 400, "UsageError"),
         ("POST", "jobs/report", {"topic": 1}, 422, "InvalidArguments"),
         ("POST", "jobs/report?id=", TIDES, 400, "UsageError"),
-        ("POST", "jobs/report", {"topic": "x" * 17_000_000}, 413, "MessageTooLarge"),
+        ("POST", "jobs/report", {"topic": "x" * 23_000_000}, 413, "MessageTooLarge"),
         ("GET", "jobs?before=nonsense", None, 400, "UsageError"),
         ("GET", "jobs/report/one", None, 404, "UnknownJob"),
         ("POST", "jobs/report?id=one", TIDES, 202, None),

@@ -14,7 +14,6 @@ from typing import Any
 
 from msgspec import DecodeError, Raw, msgpack
 
-from zmesh.state.strong.store import change
 from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
@@ -22,7 +21,8 @@ from zmesh.functions.values.checks import set_class_defaults
 from zmesh.functions.values.graph import CLASS_DEFAULTS, Record
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, Txn
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
+from zmesh.state.strong.store import change
 
 Fields = dict[Any, Raw]
 

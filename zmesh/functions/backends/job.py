@@ -184,12 +184,13 @@ class LocalJob:
 
     async def answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
         store = await self._store_of(self.function)
+        checked_size(data, "the answer", is_json=is_json(data))
         if early:
-            await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
+            await store.answer_early(self.id, data, _checked_question_id(question_id))
             return
         if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
             data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
-        await store.answer(self.id, checked_size(data, "the answer"), question_id)
+        await store.answer(self.id, data, question_id)
 
     async def cancel(self, *, children: bool) -> bool:
         store = await self._store_of(self.function)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from zmesh.base.moved import former_names
 from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
-from zmesh.state.protocol.chunks import JOBS
+from zmesh.state.protocol.chunks import JOBS, MAX_JSON_VALUE_BYTES
 from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
@@ -34,7 +34,7 @@ from zmesh.state.strong.store import unexpected
 MIN_SIZE_CLASS: Final = 10
 ENDED_JOB_BYTES: Final = 1024  # the memory that the keys of an ended job take on each replica, beside their values
 MAX_SIZE_CLASS: Final = 20  # Earlier versions take a record with a larger class for no job at all.
-MAX_EXTRA_MIB: Final = 16
+MAX_EXTRA_MIB: Final = MAX_JSON_VALUE_BYTES >> MAX_SIZE_CLASS
 JOB_FORMAT: Final = 6  # the latest storage format of a history that this version can replay
 FORMAT_5: Final = 5  # the first with ordered histories, attempts, time limits and cleanup steps
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned

@@ -14,6 +14,8 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UnknownJob, UsageError
@@ -40,7 +42,7 @@ from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
 from zmesh.state.budget import StoreUsage
-from zmesh.state.protocol.chunks import checked_size
+from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.authorized_store import authorized
 
@@ -132,7 +134,7 @@ class JobService:
 
     async def check_with_worker(self, function: str, arguments: bytes) -> None:
         """Have a worker validate the arguments. If there is none now, the function must have had one before."""
-        checked_size(arguments, f"the arguments of {function}")
+        checked_size(arguments, f"the arguments of {function}", is_json=is_json(arguments))
         await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
@@ -262,7 +264,7 @@ def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | 
 
     A job that spawns another derives the id from its own, so that it finds the same child when it resumes.
     """
-    checked_size(arguments, f"the arguments of {function}")
+    checked_size(arguments, f"the arguments of {function}", is_json=is_json(arguments))
     if job_id is not None:
         return checked_id(job_id)
     scope = current_scope()
@@ -273,6 +275,9 @@ def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | 
 
 def _check_is_map(function: str, arguments: bytes) -> None:
     try:
-        reader_of(dict[str, Any]).read(arguments or b"{}", as_json=is_json(arguments))
-    except Mismatch as error:
+        if needs_chunks(arguments) and is_json(arguments):  # Decoded values can take 25 times as much memory.
+            msgspec.json.decode(arguments, type=dict[str, msgspec.Raw])
+        else:
+            reader_of(dict[str, Any]).read(arguments or b"{}", as_json=is_json(arguments))
+    except (Mismatch, msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise InvalidArguments(f"{function}: the arguments must be a JSON object or a map: {error}") from None

@@ -342,7 +342,7 @@ def _encoded(value: object, *, for_job: str) -> bytes:
     """``for_job`` names a value that a job would store. One that is too large for that is refused at once."""
     json = compact(raw_of(value))
     if for_job:
-        checked_size(json, for_job)
+        checked_size(json, for_job, is_json=True)
     return _WHOLE_FRACTIONS.sub(rb"\1", json) if b".0" in json else json
 
 

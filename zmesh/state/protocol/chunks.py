@@ -17,6 +17,8 @@ CHUNKS: Final = "chunk/"
 STATE_CHUNKS: Final = f"{JOBS}~state/"
 # A value of 16 MiB fits together with its encoding, and with small arguments or fields beside it.
 MAX_VALUE_BYTES: Final = 16 * KIB * KIB + 64 * KIB
+# In JSON, the same bytes are Base64 text.
+MAX_JSON_VALUE_BYTES: Final = MAX_VALUE_BYTES * 4 // 3
 # One transaction deletes all chunks of a value. The JSON of a job's result may need this many.
 MAX_CHUNKS: Final = 100
 # The first byte is invalid in MessagePack, JSON and UTF-8, so an earlier version fails to decode a reference.
@@ -70,9 +72,9 @@ def needs_chunks(value: bytes) -> bool:
     return len(value) > VALUE_BYTES
 
 
-def checked_size(data: bytes, what: str) -> bytes:
+def checked_size(data: bytes, what: str, *, is_json: bool = False) -> bytes:
     """Return an encoded value of a job or a keyed agent. Raises ``MessageTooLarge``."""
-    if len(data) > MAX_VALUE_BYTES:
+    if len(data) > (MAX_JSON_VALUE_BYTES if is_json else MAX_VALUE_BYTES):
         raise MessageTooLarge(
             f"{what}: {len(data):,} bytes, but the limit for one value is 16 MiB: split the data, or keep it in an "
             "object store or a database, and pass a reference to it"

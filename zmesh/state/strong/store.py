@@ -247,7 +247,14 @@ class StrongStore(ABC):
             raise unexpected(done)
         return found.items[0] if found.items else None
 
-    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None, writer: Transactor | None = None) -> TxnDone:
+    async def commit(
+        self,
+        txn: Txn,
+        timeout_s: float,
+        fence: Fence | None,
+        ttl_s: float | None = None,
+        writer: Transactor | None = None,
+    ) -> TxnDone:
         """Like ``change``, within the store's budget. The keys that it writes are deleted after ``ttl_s``."""
         puts = [each for each in txn.then if isinstance(each, Put) and not each.key.startswith(RESERVED_KEYS)]
         async with self.budget.admit(sum(len(put.key) + len(put.value) for put in puts), timeout_s) as refusal:
@@ -260,7 +267,9 @@ class StrongStore(ABC):
                         raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
             return await self._commit(txn, timeout_s, fence, ttl_s, writer or self)
 
-    async def _commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None, writer: Transactor) -> TxnDone:
+    async def _commit(
+        self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None, writer: Transactor
+    ) -> TxnDone:
         if ttl_s is None:
             return await change(writer, txn.compares, txn.then, timeout_s, fence)
         deadline = self.clock() + timeout_s
