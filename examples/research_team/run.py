@@ -62,6 +62,7 @@ async def main(port: str = "8000") -> None:
     if "OPENAI_BASE_URL" not in os.environ:
         print("OPENAI_BASE_URL is not set, so the agents use a scripted model instead of a real one.")
         model = ThreadingHTTPServer(("127.0.0.1", 0), ScriptedModel)
+        model.handle_error = lambda *_: None  # A killed node breaks its connection, which needs no traceback.
         threading.Thread(target=model.serve_forever, daemon=True).start()
         os.environ.update(OPENAI_BASE_URL=f"http://127.0.0.1:{model.server_port}/v1", OPENAI_MODEL="scripted")
     os.environ.setdefault("OPENAI_API_KEY", "unused")
@@ -70,6 +71,8 @@ async def main(port: str = "8000") -> None:
             group.create_task(keep_running(name))
         while len(mesh.registry.agents("library.search")) < len(NODES):  # noqa: ASYNC110  # Every node serves it.
             await asyncio.sleep(0.2)
+        # A node keeps events for a crashed subscriber only if it has published before, so each one says hello.
+        await mesh.remote("say").all({"conversation": "lobby", "speaker": "node", "text": "Hello"})
         await uvicorn.Server(uvicorn.Config(app, port=int(port), timeout_graceful_shutdown=1)).serve()
 
 

@@ -22,12 +22,10 @@ class ScriptedModel(BaseHTTPRequestHandler):
         reply = self.reply(request)
         if isinstance(reply, str):
             message = {"role": "assistant", "content": reply}
-            deltas = [message | {"content": token} for token in re.findall(r"\s*\S+", reply)]
         else:
             call = {"index": 0, "id": f"call_{time.time_ns()}", "type": "function"}
             call["function"] = {"name": reply[0], "arguments": json.dumps(reply[1])}
             message = {"role": "assistant", "tool_calls": [call]}
-            deltas = [message]
         head = {"id": f"chat_{time.time_ns()}", "created": int(time.time()), "model": request["model"]}
         end = {"index": 0, "finish_reason": "stop" if isinstance(reply, str) else "tool_calls"}
         self.send_response_only(200)
@@ -37,7 +35,8 @@ class ScriptedModel(BaseHTTPRequestHandler):
             completion = head | {"object": "chat.completion", "choices": [end | {"message": message}]}
             self.wfile.write(json.dumps(completion).encode())
             return
-        for choice in [*({"index": 0, "delta": delta} for delta in deltas), end | {"delta": {}}]:
+        deltas = [message | {"content": word} for word in re.findall(r"\s*\S+", message.get("content", ""))]
+        for choice in [*({"index": 0, "delta": delta} for delta in deltas or [message]), end | {"delta": {}}]:
             chunk = head | {"object": "chat.completion.chunk", "choices": [choice]}
             self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
             time.sleep(self.token_interval_s)

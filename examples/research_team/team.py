@@ -31,6 +31,7 @@ class Conversation:
         return self.remarks.get(speaker)
 
 
+@zmesh.function
 async def say(context: zmesh.Context, remark: Remark) -> None:
     await context.network.remote(Conversation.add, key=remark.conversation, idempotent=True)(remark)
     await context.network.topic(DISCUSSION, Remark).publish(remark, durable=True)

@@ -16,6 +16,10 @@ from tests.tools.programs import ROOT, Program, example
 QUESTION = "Please" + " do" * 40 + " explain tides"
 
 
+def kill(team, name):
+    os.kill(int(re.search(r"\d+", team.line(f"The {name}"))[0]), signal.SIGKILL)
+
+
 def test_example_has_fewer_than_250_lines():
     files = [each for each in (ROOT / "examples/research_team").iterdir() if each.suffix in (".py", ".html")]
     assert sum(len(each.read_text(encoding="utf-8").splitlines()) for each in files) < 250
@@ -23,7 +27,7 @@ def test_example_has_fewer_than_250_lines():
 
 @pytest.mark.system
 @pytest.mark.slow
-def test_report_survives_a_killed_node_and_a_reload(tmp_path, monkeypatch):
+def test_report_survives_killed_nodes_and_a_reload(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("OPENAI_")]:
         monkeypatch.delenv(name)
     port = free_port()
@@ -37,9 +41,10 @@ def test_report_survives_a_killed_node_and_a_reload(tmp_path, monkeypatch):
         with opened(browser) as page:
             page.goto(f"http://127.0.0.1:{port}")
             page.get_by_label("Question").fill(QUESTION)
+            kill(team, "critic")
             page.get_by_role("button", name="Ask").click()
             page.get_by_text("I have read: Please do").wait_for()
-            os.kill(int(re.search(r"\d+", team.line("The writer"))[0]), signal.SIGKILL)
+            kill(team, "writer")
 
             page.get_by_role("button", name="Approve").wait_for()
             before_reload = page.text_content("#output")
@@ -58,4 +63,4 @@ def test_report_survives_a_killed_node_and_a_reload(tmp_path, monkeypatch):
         team.signal(signal.SIGTERM)
         assert team.wait()[0] == 0
         processes = re.findall(r"is process (\d+)", str(team.events))
-        assert [Path("/proc", each).exists() for each in processes] == [False] * 4
+        assert [Path("/proc", each).exists() for each in processes] == [False] * 5

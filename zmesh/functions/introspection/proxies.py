@@ -13,8 +13,7 @@ from zmesh.functions.callee import Callee
 from zmesh.functions.values.references import Schema, copied, referenced_name, subschemas
 
 _JSON_TYPES: Final = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
-_KWARGS: Final = Parameter("kwargs", Parameter.VAR_KEYWORD)
-_UNKNOWN_SIGNATURE: Final = inspect.Signature([Parameter("args", Parameter.VAR_POSITIONAL), _KWARGS])
+_UNKNOWN_SIGNATURE: Final = inspect.signature(lambda *args, **kwargs: None)
 # Model vendors refuse a tool whose name has other characters, such as the dot in ``Chat.say``.
 _NOT_IN_TOOL_NAMES: Final = re.compile(r"[^\w-]")
 
@@ -95,5 +94,5 @@ def _signature_of_schema(arguments: Schema) -> inspect.Signature:
             parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=annotation))
     # A function in another language can have parameters that Python cannot declare, such as ``from``.
     if len(parameters) < len(properties):
-        parameters.append(_KWARGS.replace(annotation=Any))
+        parameters.append(Parameter("kwargs", Parameter.VAR_KEYWORD, annotation=Any))
     return inspect.Signature(parameters, return_annotation=Any)
