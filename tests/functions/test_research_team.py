@@ -10,7 +10,7 @@ import pytest
 from perf.harness.servers import free_port
 from tests.gateway.support.browsers import chromium, opened
 from tests.support.frameworks import framework_variables
-from tests.tools.programs import ROOT, Program, example
+from tests.tools.programs import DEFAULT_TIMES, ROOT, Program, example
 
 # The scripted model repeats its prompt word by word, so a long question keeps the writer busy for some seconds.
 QUESTION = "Please" + " do" * 40 + " explain tides"
@@ -31,7 +31,7 @@ def test_report_survives_killed_nodes_and_a_reload(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("OPENAI_")]:
         monkeypatch.delenv(name)
     port = free_port()
-    variables = framework_variables() | {"TMPDIR": str(tmp_path)}
+    variables = framework_variables() | DEFAULT_TIMES | {"TMPDIR": str(tmp_path)}
     with (
         chromium() as browser,
         Program(example("research_team/run", str(port)), home=tmp_path, more=variables) as team,

@@ -5,6 +5,7 @@ import asyncio
 import agents
 import langchain.agents
 import langchain_openai
+import langgraph.prebuilt
 import pydantic_ai
 
 import zmesh
@@ -18,7 +19,10 @@ async def run_agents(mesh, api, found):
     typed = [mesh.remote(weather), mesh.remote(book), mesh.remote(Diary.note, key="ann")]
     for kind, tools in {"typed": typed, "discovered": [mesh.remote(info) for info in found]}.items():
         await pydantic_ai.Agent("openai-chat:scripted", tools=tools).run(f"pydantic-ai {api} {kind}")
-        graph = langchain.agents.create_agent(langchain_openai.ChatOpenAI(model="scripted"), tools=tools)
+        model = langchain_openai.ChatOpenAI(model="scripted")
+        bound = [each["function"]["name"] for each in model.bind_tools(tools).kwargs["tools"]]
+        assert bound == list(langgraph.prebuilt.ToolNode(tools).tools_by_name)
+        graph = langchain.agents.create_agent(model, tools=tools)
         await graph.ainvoke({"messages": f"langgraph {api} {kind}"})
         agent = agents.Agent("traveller", model="scripted", tools=[agents.function_tool(each) for each in tools])
         await agents.Runner.run(agent, f"openai-agents {api} {kind}")
