@@ -12,8 +12,9 @@ from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh.errors import MinorityPartition
 from zmesh.state.protocol.kv_codec import CancelWatch, CommandResults, KeyEvents, NotLeader, SubmitCommands, WatchKeys
 from zmesh.state.protocol.kv_store import Get, KeyValue, KeyValueStore, Put, Txn
-from zmesh.state.strong import client as module
-from zmesh.state.strong.client import GroupRequests, MemberRequest, WatchClient
+from zmesh.state.strong.client import requests as module
+from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
+from zmesh.state.strong.client.watches import WatchClient
 from zmesh.state.strong.replica import WatchServer
 
 

@@ -9,7 +9,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.errors import NotJoined
 from zmesh.state.protocol.kv_codec import RenewLeases
 from zmesh.state.protocol.kv_store import HeldLease
-from zmesh.state.strong.client import GroupRequests
+from zmesh.state.strong.client.requests import GroupRequests
 from zmesh.state.strong.store import HeldLeases
 
 pytestmark = pytest.mark.computes

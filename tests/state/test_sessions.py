@@ -22,7 +22,9 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.kv_store import KeyValueStore, Put, Txn
 from zmesh.state.strong import store as module
-from zmesh.state.strong.client import GroupRequests, MemberRequest, StrongClient, WatchClient
+from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
+from zmesh.state.strong.client.watches import WatchClient
 
 
 class Group:

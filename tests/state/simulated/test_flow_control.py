@@ -197,3 +197,16 @@ async def test_large_spawns_fail_together_during_an_outage_and_succeed_after_it(
     mesh.world.network.lift(outage)
     await asyncio.sleep(20.0)
     await x.call(spawn)
+
+
+@long_directed
+async def test_more_writes_than_a_session_remembers_may_follow_a_slow_one(mesh):
+    a, _, _, x = await start(mesh, "abc", "x")
+    await put(x, "session", b"")
+    before = (await status(a)).last_index
+    mesh.world.network.apply(Rule(("x",), bytes_per_s=100_000))
+    slow = put(x, "slow")
+    for _ in range(60):
+        await burst(x, 20, b"")
+    await slow
+    assert (await status(a)).last_index - before < 1210

@@ -21,7 +21,8 @@ from zmesh.state.protocol.kv_codec import CommandResults
 from zmesh.state.protocol.kv_store import HeldLease, Lease, LeaseTimers
 from zmesh.state.strong import replica as member
 from zmesh.state.strong import store
-from zmesh.state.strong.client import GroupRequests, StrongClient
+from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.requests import GroupRequests
 from zmesh.state.strong.replica import PendingRequests
 from zmesh.testing import Fault, Place, Simulation, direct, draw_scenario
 from zmesh.testing.conditions import LAN, Conditions, Delay, between

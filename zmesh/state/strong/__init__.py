@@ -7,7 +7,7 @@ can replace the group. Raft and the key-value state machine are in ``state/proto
 
 - ``store``: the ``StrongStore`` interface, the local backends of strong keys and locks, and elections
 - ``service``: ``StrongService``, which assembles the following parts on a node, and routes their messages
-- ``client``: sends requests to the leader, with retries and sessions
+- ``client/``: sends requests to the leader, with retries and sessions
 - ``availability``: whether a majority of the voters is up, and which machines to start if not
 - ``placement``: which node runs which replica, and which should
 - ``hosting``: takes and releases the replicas of this home directory, and routes their messages

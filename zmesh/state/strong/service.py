@@ -57,7 +57,9 @@ from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftStatus
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
-from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
+from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.requests import GroupRequests
+from zmesh.state.strong.client.watches import WatchClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.replica import RaftReplica

@@ -1,0 +1,626 @@
+"""``GroupRequests``: finds the leader, and decides when to wait for it, to ask another member, or to give up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from typing import Final, NamedTuple
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.process.loop import LoopThread
+from zmesh.errors import MinorityPartition, NetworkError, Refused
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.flow_control import LARGE_BYTES
+from zmesh.state.protocol.kv_codec import (
+    ASKS_PROGRESS,
+    MAY_DEFER,
+    TRANSFERRING,
+    WRITE_FAILED,
+    CommandResults,
+    DescribeGroup,
+    GroupDescription,
+    LeasesRenewed,
+    ManageGroup,
+    NotLeader,
+    RenewLeases,
+    StrongMessage,
+    StrongRefused,
+    SubmitCommands,
+    SubmitReads,
+    encode_command,
+)
+from zmesh.state.protocol.kv_store import Txn
+from zmesh.state.strong.availability import NO_REPLICA, explain_missing
+
+ELECTION_S: Final = 3.0  # how long to wait for a leader before the operation fails; most elections are shorter
+MAX_LATENCY_S: Final = 4.0  # limits how far slow answers stretch timeouts
+ATTEMPT_S: Final = 1.0  # for an answer, before another member is asked
+MAX_TRANSFER_S: Final = 120.0  # for the answer of a leader that is making progress
+LOST_ATTEMPT_S: Final = 0.2  # the same for a member whose connection broke, if no other member is known
+RETRY: Final = Backoff(0.02, 0.2)  # between attempts while no leader is known
+NEVER: Final = float("inf")
+DOUBTED_S: Final = 0.3  # how long to ignore other members that name a leader whose connection has broken
+LISTED_S: Final = 5.0  # how long the registry may still list a member whose connection has broken
+BATCH_BYTES: Final = 48 * 1024  # keeps most messages within one small record
+FULL_S: Final = 2.0  # for voters to make room by a snapshot, before a write that does not fit fails
+EMPTY_READ: Final = encode_command(Txn((), ()))
+BATCH_CALLS: Final = 1024
+UNKNOWN: Final = "if this was a write, it may or may not have taken effect"
+
+Submit = type[SubmitCommands | SubmitReads]
+MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | ManageGroup
+_Answers = asyncio.Queue[tuple[str, StrongMessage | NetworkError]]  # each with the member that was asked
+
+
+class Deadline(NamedTuple):
+    """When a call times out, by the clock of ``GroupRequests``. All requests of the call share it."""
+
+    at: float
+    latest: float  # the call may last until then if it has to wait for the store to start
+
+
+class GroupRequests:
+    """Sends requests to the leader, or to other members if it does not answer, until their timeout.
+
+    Commands and reads of the same tick of the event loop are sent together. A command may arrive twice: the store
+    recognises it by its number in its session.
+
+    A request that is only slow is not sent again. An *inquiry*, which is an empty read, looks for the leader in its
+    place. If that leader already has the request and is making progress, the wait continues.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        send: Callable[[str, MemberRequest], None],
+        members: Callable[[], Sequence[str]],
+        missing: Callable[[Sequence[str]], Sequence[str]],
+        absence: Callable[[], str] = str,
+        startup: Callable[[], str] = str,
+    ) -> None:
+        """``members`` returns the nodes that may know the leader, the likeliest first. ``send`` may lose a message.
+
+        ``missing(voters)`` returns the voters that are gone if the others are no majority, and otherwise nothing.
+        ``missing(())`` returns all known members if all of them are gone. A request fails at once if every member that
+        is up reports that it lacks a majority, or as soon as ``absence`` returns a reason. ``startup`` returns a
+        reason while the store is being created, or is moving to another process.
+        """
+        self._loop = loop
+        self._clock = clock
+        self._send = send
+        self.members = members
+        self._thread = LoopThread(loop)
+        self.missing = missing
+        self._absence = absence
+        self._startup = startup
+        self._is_store_starting = False
+        self.store_started_at = -NEVER  # when a request last had to wait for that
+        self._leader = ""
+        self._is_redirected = False  # another member has named that leader, which has not answered since
+        self._tickets = count(1)
+        self._attempts: dict[int, _Attempt] = {}
+        # by ticket: overdue attempts, whose answers still count
+        self.late: dict[int, _Attempt] = {}
+        self._collected: dict[Submit, list[GroupRequest]] = {
+            SubmitCommands: [],
+            SubmitReads: [],
+        }
+        self._questions: dict[int, _Question] = {}
+        self.latency_s = 0.0  # of the leader's recent answers
+        self._progress_at = -NEVER  # when the leader was last seen to commit or to transfer data
+        self._inquiry_results: list[bytes] = []  # of the last inquiry; they contain the store's revision
+        self._next_index = 0
+        self._retry_s = RETRY.first_s
+        # by node: when its connection broke; removed when the node is heard from again
+        self._lost: dict[str, float] = {}
+        self._failures: dict[str, str] = {}  # by member: why it cannot write, until its next ``NotLeader``
+        self._is_closed: NetworkError | None = None
+        self._probe: GroupRequest | None = None  # set while there is no leader, as a request has found
+
+    # -- commands and reads --------------------------------------------------------------------------------------------
+
+    def deadline(self, timeout_s: float, grace_s: float = 0.0) -> Deadline:
+        """The deadline of a call that begins now."""
+        at = self._clock() + timeout_s
+        return Deadline(at, at + grace_s)
+
+    @property
+    def attempt_s(self) -> float:
+        """How long to wait for a member. Repeating requests to a leader that is only slow would add to its load."""
+        return max(ATTEMPT_S, 2 * self.latency_s)
+
+    def longest_wait_s(self, deadline: Deadline) -> float:
+        return max(deadline.latest - self._clock(), self.remaining_s(deadline))
+
+    def remaining_s(self, deadline: Deadline) -> float:
+        """A default timeout begins again when the store has started, and whenever it makes progress."""
+        at = max(deadline.at, min(deadline.latest, self.store_started_at + TIMEOUT_S))
+        if deadline.latest > deadline.at:
+            at = max(at, self._progress_at + max(TIMEOUT_S, 2 * self.attempt_s))
+        return at - self._clock()
+
+    def submit(self, kind: Submit, data: bytes, deadline: Deadline, *, has_large_result: bool = False) -> GroupRequest:
+        """Send a command or read. Its ``future`` gets the result, or ``MinorityPartition``."""
+        self.check_open()
+        self._thread.check()
+        request = GroupRequest(data, deadline, self._loop.create_future())
+        request.is_call = True
+        request.is_large |= has_large_result
+        if self._probe is not None:
+            # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
+            self._loop.call_soon(_fail_for_want_of_a_leader, request)
+            return request
+        return self._collect(request, kind)
+
+    def check_open(self) -> None:
+        """Raises the error that ``close`` was called with."""
+        if self._is_closed is not None:
+            raise type(self._is_closed)(*self._is_closed.args)
+
+    def _collect(self, request: GroupRequest, kind: Submit) -> GroupRequest:
+        if not any(self._collected.values()):
+            self._loop.call_soon(self._send_collected)
+        self._next_index += 1
+        request.index = self._next_index
+        self._collected[kind].append(request)
+        return request
+
+    def _send_collected(self) -> None:
+        for kind, requests in self._collected.items():
+            if requests:
+                self._collected[kind] = []
+                self._attempt(requests, kind)
+
+    def _attempt(self, requests: list[GroupRequest], make: Submit) -> None:
+        waiting = self._unanswered_of(requests)
+        target = self._target(waiting[0].index + waiting[0].attempts if waiting else 0)
+        if not target:
+            self._retry_later(waiting, make)
+            return
+        large = [request for request in waiting if request.is_large]
+        small = [request for request in waiting if not request.is_large]
+        for group in (small, large):
+            rest = group
+            while rest:
+                batch = _first_batch(rest)
+                rest = rest[len(batch) :]
+                self._send_batch(target, batch, make)
+
+    def _send_batch(self, target: str, batch: list[GroupRequest], make: Submit) -> None:
+        now = self._clock()
+        ticket = next(self._tickets)
+        until = now + (LOST_ATTEMPT_S if self._is_lost(target, LISTED_S) else self.attempt_s)
+        may_not_lead = target != self._leader or self._is_redirected
+        is_inquiry = batch[0].ticket in self.late or (batch[0].is_large and may_not_lead)
+        self._attempts[ticket] = _Attempt(target, now, until, batch, make, is_inquiry)
+        for request in batch:
+            request.attempts += 1
+            if not is_inquiry:
+                request.sent += 1
+                request.ticket = ticket
+        if is_inquiry:
+            self._send(target, SubmitReads(ticket, [EMPTY_READ], ASKS_PROGRESS))
+        else:
+            self._send(target, make(ticket, [request.data for request in batch], 0 if batch[0].is_large else MAY_DEFER))
+
+    def _unanswered_of(self, requests: list[GroupRequest]) -> list[GroupRequest]:
+        now = self._clock()
+        members = self.members() if not self._leader else ()
+        was_starting = self._is_store_starting  # this process may have been stalled since the last call
+        self._is_store_starting = not self._leader and bool(self._startup())
+        if was_starting or self._is_store_starting:
+            self.store_started_at = now
+        for request in requests:
+            if request.future.done():
+                continue
+            if self._is_closed is not None or (now >= request.deadline.at and self.remaining_s(request.deadline) <= 0):
+                if self._probe is None and now - request.alone_since >= ELECTION_S and not self._is_store_starting:
+                    self._seek_leader()
+                is_sent = request.attempts > 0 or bool(self._leader)
+                request.future.set_exception(self.timeout_error(is_sent, request))
+            elif not self._leader:
+                self._fail_without_majority(request, members)
+        return [request for request in requests if not request.future.done()]
+
+    def timeout_error(self, is_sent: bool, request: GroupRequest | None = None) -> NetworkError:
+        """The error for a call whose deadline has passed, with the most specific reason that is known."""
+        if error := self._is_closed or self._absent(is_sent):
+            return error
+        if request is not None and request.failures:
+            return _no_room(request)
+        if startup := self._startup():
+            return MinorityPartition(f"{startup}; {UNKNOWN if is_sent else 'nothing was changed'}")
+        return _no_answer(is_sent)
+
+    def _fail_without_majority(self, request: GroupRequest, members: Sequence[str]) -> None:
+        """Fail a request before its deadline if it is known that no leader can be elected."""
+        is_sent = request.sent > 0
+        missing = self._missed_by_all(members, request.missed)
+        if missing:
+            request.future.set_exception(_majority_lost(missing, is_sent))
+        elif request.is_call:
+            error = self._absent(is_sent)
+            if error is not None:
+                request.future.set_exception(error)
+
+    def _absent(self, is_sent: bool) -> MinorityPartition | None:
+        absence = self._absence()
+        return MinorityPartition(f"{absence}; {UNKNOWN if is_sent else 'nothing was changed'}") if absence else None
+
+    def _missed_by_all(self, members: Sequence[str], missed: Mapping[str, Sequence[str]]) -> Sequence[str]:
+        """The voters that are gone, if every member that is up lacks a majority."""
+        if not members:
+            return self.missing(())
+        return missed[members[0]] if all(name in missed for name in members) else ()
+
+    def _target(self, index: int) -> str:
+        """The leader, or else a member by round robin.
+
+        Each request has its own index: with one index for all, two requests could each stick to one member.
+        """
+        if self._leader:
+            return self._leader
+        listed = self.members()
+        members = [name for name in listed if not self._is_lost(name, LISTED_S)] or listed
+        return members[index % len(members)] if members else ""
+
+    def _is_lost(self, node_id: str, within_s: float) -> bool:
+        return node_id in self._lost and self._clock() - self._lost[node_id] < within_s
+
+    def _retry_later(self, requests: list[GroupRequest], make: Submit) -> None:
+        if requests and self._is_closed is None:
+            self._loop.call_later(self._retry_s, self._attempt, requests, make)
+            self._retry_s = RETRY.longer(self._retry_s)
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, message: StrongMessage) -> None:
+        """Handle a member's answer."""
+        self._lost.pop(node_id, None)
+        if isinstance(message, CommandResults):
+            self._receive_results(node_id, message)
+        elif isinstance(message, NotLeader):
+            self._redirect(node_id, message)
+        elif isinstance(message, StrongRefused) and message.ticket == WRITE_FAILED:
+            self._failures[node_id] = message.reason
+        elif isinstance(message, StrongRefused):
+            self._refused(message)
+        elif isinstance(message, LeasesRenewed | GroupDescription):
+            self._answer_question(message.ticket, message)
+
+    def _receive_results(self, node_id: str, message: CommandResults) -> None:
+        is_late = message.ticket in self.late
+        attempt = (self.late if is_late else self._attempts).pop(message.ticket, None)
+        if attempt is None:
+            return
+        if not attempt.is_inquiry:
+            self._leader_answered(node_id, attempt.sent_at)
+            if attempt.make is SubmitCommands or attempt.requests[0].is_large:
+                self._progress_at = self._clock()
+            _resolve(attempt.requests, message.results)
+            return
+        self._leader = node_id
+        self._is_redirected = False
+        self.latency_s = min(max(self._clock() - attempt.sent_at, self.latency_s), MAX_LATENCY_S)
+        if message.results == [TRANSFERRING] or message.results != self._inquiry_results:
+            self._progress_at = self._clock()
+        self._inquiry_results = message.results
+        if not is_late:
+            self._wait_or_send(attempt.requests, attempt.make)
+
+    def _wait_or_send(self, requests: list[GroupRequest], make: Submit) -> None:
+        """Continue after an inquiry has found the leader. A small request is repeated if nothing explains its delay."""
+        now = self._clock()
+        first = requests[0]
+        sent = self.late.get(first.ticket)
+        is_slow = first.is_large or now - self._progress_at < self.attempt_s
+        if sent is not None and sent.node_id == self._leader and is_slow and now - sent.sent_at < MAX_TRANSFER_S:
+            self._attempts[first.ticket] = self.late.pop(first.ticket)._replace(until=now + ATTEMPT_S)
+            return
+        for request in requests:
+            request.ticket = 0
+            if sent is not None and now - sent.sent_at >= MAX_TRANSFER_S:
+                request.deadline = Deadline(request.deadline.at, request.deadline.at)
+        self._attempt(requests, make)
+
+    def _leader_answered(self, node_id: str, sent_at: float) -> None:
+        self._leader = node_id
+        self._is_redirected = False
+        self._retry_s = RETRY.first_s
+        self.latency_s = min(max(self._clock() - sent_at, self.latency_s / 2), MAX_LATENCY_S)
+
+    def _answer_question(self, ticket: int, answer: StrongMessage | NetworkError) -> None:
+        question = self._questions.pop(ticket, None)
+        if question is not None:
+            question.answers.put_nowait((question.node_id, answer))
+            if isinstance(answer, LeasesRenewed):
+                self._leader_answered(question.node_id, question.sent_at)
+
+    def _refused(self, message: StrongRefused) -> None:
+        """Handle a refusal. It may concern one of several requests in the message, so send each of them alone."""
+        self.late.pop(message.ticket, None)
+        attempt = self._attempts.pop(message.ticket, None)
+        requests = [request for request in attempt.requests if not request.future.done()] if attempt is not None else []
+        if attempt is not None and len(requests) > 1:
+            for request in requests:
+                self._attempt([request], attempt.make)
+        elif requests:
+            requests[0].future.set_exception(Refused(message.reason))
+        self._answer_question(message.ticket, Refused(message.reason))
+
+    def _redirect(self, node_id: str, message: NotLeader) -> None:
+        if message.leader and message.leader != node_id and not self._is_lost(message.leader, DOUBTED_S):
+            self._leader = message.leader
+            self._is_redirected = True
+        else:
+            self._forget_leader(node_id)
+        self._answer_question(message.ticket, message)
+        self.late.pop(message.ticket, None)
+        failure = self._failures.pop(node_id, "")
+        if (attempt := self._attempts.pop(message.ticket, None)) is not None:
+            for request in attempt.requests:
+                if failure:
+                    request.record_failure(self._clock(), node_id, failure, message.voters)
+                request.alone_since = NEVER if self._leader else min(request.alone_since, self._clock())
+            if self._leader:
+                self._attempt(attempt.requests, attempt.make)
+                return
+            missing = self.missing(message.voters) if message.voters else ()
+            if missing:
+                for request in attempt.requests:
+                    request.missed[node_id] = missing
+            self._retry_later(self._unanswered_of(attempt.requests), attempt.make)
+
+    def node_lost(self, node_id: str) -> None:
+        """Ask other members, because the connection to a node broke and its process may have ended."""
+        now = self._clock()
+        self._lost = {name: at for name, at in self._lost.items() if now - at < LISTED_S} | {node_id: now}
+        self._ask_others(node_id)
+
+    def node_restarted(self, node_id: str) -> None:
+        """Ask other members, because a node has probably restarted and lost its requests."""
+        self._lost.pop(node_id, None)
+        self._ask_others(node_id)
+
+    def _forget_leader(self, node_id: str) -> None:
+        if self._leader == node_id:
+            self._leader = ""
+
+    def _ask_others(self, node_id: str) -> None:
+        """Send the requests that a node may never answer to other members."""
+        self._forget_leader(node_id)
+        self.late = {ticket: attempt for ticket, attempt in self.late.items() if attempt.node_id != node_id}
+        for ticket in [ticket for ticket, attempt in self._attempts.items() if attempt.node_id == node_id]:
+            attempt = self._attempts.pop(ticket)
+            self._attempt(attempt.requests, attempt.make)
+        for ticket in [ticket for ticket, question in self._questions.items() if question.node_id == node_id]:
+            self._answer_question(ticket, NotLeader(ticket, "", []))
+
+    # -- without a leader ----------------------------------------------------------------------------------------------
+
+    def ask_who_leads(self, timeout_s: float) -> asyncio.Future[bytes]:
+        """Send an empty read. Members other than the leader answer with the names of the voters."""
+        request = GroupRequest(EMPTY_READ, self.deadline(timeout_s), self._loop.create_future())
+        return self._collect(request, SubmitReads).future
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether a request has found no leader. Further requests then fail at once, until the store answers again."""
+        return self._probe is not None
+
+    def _seek_leader(self) -> None:
+        """Send empty reads until a leader answers."""
+        if self._is_closed is None:
+            self._probe = GroupRequest(EMPTY_READ, self.deadline(NEVER), self._loop.create_future())
+            self._probe.future.add_done_callback(self._sought)
+            self._collect(self._probe, SubmitReads)
+
+    def _sought(self, answer: asyncio.Future[bytes]) -> None:
+        if isinstance(answer.exception(), MinorityPartition) and self._is_closed is None:
+            self._loop.call_later(RETRY.longest_s, self._seek_leader)
+        else:
+            self._probe = None
+
+    # -- single questions ----------------------------------------------------------------------------------------------
+
+    async def ask(self, make: Callable[[int], MemberRequest], timeout_s: float, node_id: str = "") -> StrongMessage:
+        """Ask the leader, or only the member ``node_id``. Raises ``MinorityPartition``."""
+        self._thread.check()
+        answers: _Answers = asyncio.Queue()
+        try:
+            return await self._ask_until(self._clock() + timeout_s, make, node_id, answers)
+        finally:
+            self._questions = {ticket: each for ticket, each in self._questions.items() if each.answers is not answers}
+
+    async def _ask_until(
+        self, deadline: float, make: Callable[[int], MemberRequest], node_id: str, answers: _Answers
+    ) -> StrongMessage:
+        missed: dict[str, Sequence[str]] = {}
+        indexes = count(next(self._tickets))  # a question with a short timeout must not always begin at the same member
+        while self._is_closed is None:
+            left_s = deadline - self._clock()
+            if left_s <= 0:
+                break
+            target = node_id or self._target(next(indexes))
+            if target:
+                sender, answer = await self._ask_once(target, make, min(left_s, self.attempt_s), answers)
+                if answer is not None and (node_id or not isinstance(answer, NotLeader)):
+                    return answer
+                if isinstance(answer, NotLeader) and answer.voters:
+                    missing = self.missing(answer.voters)
+                    if missing:
+                        missed[sender] = missing
+            # ``members`` creates the store, which a question to one node must not do
+            if not node_id and not self._leader:
+                missing = self._missed_by_all(self.members(), missed)
+                if missing:
+                    raise _majority_lost(missing, is_sent=True)
+            await asyncio.sleep(RETRY.first_s)
+        raise self._is_closed or _no_answer(is_sent=True)
+
+    async def _ask_once(
+        self, target: str, make: Callable[[int], MemberRequest], timeout_s: float, answers: _Answers
+    ) -> tuple[str, StrongMessage | None]:
+        """Return the next answer and its sender. It may be the late answer to an earlier attempt."""
+        if answers.empty():
+            ticket = next(self._tickets)
+            self._questions[ticket] = _Question(target, self._clock(), answers)
+            self._send(target, make(ticket))
+        try:
+            async with asyncio.timeout(timeout_s):
+                sender, answer = await answers.get()
+        except TimeoutError:
+            self._forget_leader(target)
+            return target, None
+        if isinstance(answer, NetworkError):
+            raise answer
+        return sender, answer
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def handle_timeout(self, now: float) -> bool:
+        """Returns whether to call this again in the next tick, because requests are open."""
+        for ticket, attempt in list(self.late.items()):
+            if all(request.future.done() for request in attempt.requests):
+                del self.late[ticket]
+        for ticket, attempt in list(self._attempts.items()):
+            waiting = self._unanswered_of(attempt.requests)
+            if now > attempt.until:
+                del self._attempts[ticket]
+                if waiting and not self._is_lost(attempt.node_id, LISTED_S):
+                    self.late[ticket] = attempt
+                self._forget_leader(attempt.node_id)
+                self._attempt(waiting, attempt.make)
+        return bool(self.late or self._attempts or self._probe)
+
+    def reconcile(self) -> None:
+        """Look for another leader if the present one is gone."""
+        if self._leader and self.missing([self._leader]):
+            self._leader = ""
+
+    def close(self, error: NetworkError) -> None:
+        """Stop all requests. Callers that still wait get ``error``."""
+        self._is_closed = error
+        for attempt in self._attempts.values():
+            self._unanswered_of(attempt.requests)
+        self._attempts.clear()
+        for ticket in list(self._questions):
+            self._answer_question(ticket, type(error)(*error.args))
+
+
+class GroupRequest:
+    """A command or read without an answer yet.
+
+    ``sent`` counts the ``attempts`` that were no inquiries, and ``ticket`` is that of the last one. ``missed`` has the
+    members that know no leader because they lack a majority, each with the voters that are gone. ``alone_since`` is
+    when a member first answered that there is no leader. ``failures`` has the members that cannot write, and why.
+    """
+
+    __slots__ = (
+        "alone_since",
+        "attempts",
+        "data",
+        "deadline",
+        "failing_since",
+        "failures",
+        "future",
+        "index",
+        "is_call",
+        "is_large",
+        "missed",
+        "sent",
+        "ticket",
+    )
+
+    def __init__(self, data: bytes, deadline: Deadline, future: asyncio.Future[bytes]) -> None:
+        self.data = data
+        self.deadline = deadline
+        self.future = future
+        self.sent = 0
+        self.index = 0
+        self.attempts = 0
+        self.ticket = 0
+        self.is_large = len(data) > LARGE_BYTES
+        self.missed: dict[str, Sequence[str]] = {}
+        self.failures: dict[str, str] = {}
+        self.alone_since = NEVER
+        self.failing_since = NEVER
+        self.is_call = False  # else it checks whether the store is there
+
+    def record_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
+        """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
+        self.failures[node_id] = reason
+        self.failing_since = min(self.failing_since, now)
+        is_hopeless = 2 * sum(name in self.failures for name in voters) > len(voters)
+        if is_hopeless and len(self.data) > LARGE_BYTES and now - self.failing_since >= FULL_S:
+            self.deadline = Deadline(now, now)
+
+
+class _Attempt(NamedTuple):
+    """A message to one member, which should answer before ``until``."""
+
+    node_id: str
+    sent_at: float
+    until: float
+    requests: list[GroupRequest]
+    make: Submit
+    is_inquiry: bool
+
+
+class _Question(NamedTuple):
+    """One attempt of ``GroupRequests.ask``. All attempts of a call share ``answers``."""
+
+    node_id: str
+    sent_at: float
+    answers: _Answers
+
+
+def _resolve(requests: list[GroupRequest], results: list[bytes]) -> None:
+    for request, result in zip(requests, results, strict=False):
+        if not request.future.done():
+            request.future.set_result(result)
+
+
+def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
+    size = 0
+    for number, request in enumerate(requests):
+        size += len(request.data)
+        if number and (size > BATCH_BYTES or number >= BATCH_CALLS):
+            return requests[:number]
+    return requests
+
+
+def _no_answer(is_sent: bool) -> MinorityPartition:
+    if not is_sent:
+        return MinorityPartition(f"{NO_REPLICA}; nothing was changed")
+    return MinorityPartition(
+        "the Raft store did not respond in time: a majority of its voters is unreachable, or they have no leader; "
+        f"{UNKNOWN}"
+    )
+
+
+def _no_room(request: GroupRequest) -> MinorityPartition:
+    names = sorted(request.failures)
+    error = MinorityPartition(
+        f"the Raft store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
+    )
+    error.lacks_room = len(request.data) > LARGE_BYTES
+    return error
+
+
+def _fail_for_want_of_a_leader(request: GroupRequest) -> None:
+    if not request.future.done():
+        request.future.set_exception(_nobody_leads())
+
+
+def _nobody_leads() -> MinorityPartition:
+    return MinorityPartition(
+        "the Raft store is not responding: a majority of its voters is unreachable, or they have no leader; nothing "
+        "was changed; 'zmesh raft status' lists the voters"
+    )
+
+
+def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
+    return MinorityPartition(f"{explain_missing(missing)}; {UNKNOWN if is_sent else 'nothing was changed'}")

@@ -1,0 +1,513 @@
+"""``StrongClient``: transactions, sessions, leases and operators' commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.config import nearest
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.limits import DefaultTimeout
+from zmesh.base.process.tasks import sliding_timeout
+from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, UsageError
+from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
+from zmesh.state.protocol.kv_codec import (
+    DEFERRED,
+    DescribeGroup,
+    GroupAction,
+    GroupDescription,
+    LeasesRenewed,
+    ManageGroup,
+    RenewLeases,
+    SubmitCommands,
+    SubmitReads,
+    decode_result,
+    encode_command,
+)
+from zmesh.state.protocol.kv_store import (
+    WINDOW,
+    CommandRefusalReason,
+    CommandRefused,
+    Delete,
+    GrantLease,
+    HeldLease,
+    KeyValue,
+    LeaseGranted,
+    Put,
+    Range,
+    Read,
+    Result,
+    RevokeLease,
+    SessionCommand,
+    Txn,
+    TxnDone,
+)
+from zmesh.state.strong.availability import QuorumMonitor
+from zmesh.state.strong.client.requests import ELECTION_S, Deadline, GroupRequests, MemberRequest, Submit
+from zmesh.state.strong.client.watches import Check, WatchClient, nothing_refused
+from zmesh.state.strong.store import REFUSED_RETRY, StrongMember, StrongStatus, StrongStore, unexpected
+from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
+
+SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
+SESSION_RETRY_S: Final = 0.01
+FULL_SESSION_S: Final = 0.05  # between two checks whether the oldest command of a full session was answered
+IN_FLIGHT: Final = 1000  # running commands of one session; the store remembers the results of somewhat more
+ROUND_TRIPS: Final = 4  # that a default timeout allows for on a slow store: a redirect, a session, and a margin
+STATUS_RETRY_S: Final = 0.05
+STARTUP_S: Final = 25.0  # the most that is added to a default timeout while the store is starting
+
+
+class StrongClient(StrongStore):
+    """The ``StrongStore`` in the mesh's own Raft group.
+
+    Every node has a client, whether or not it is a member. ``GroupRequests`` finds the leader and retries, so a command
+    may reach the log twice. The client therefore numbers its commands in a session, and the store executes each number
+    once. ``WatchClient`` keeps watches running when their member is lost.
+    """
+
+    applies_policy = True
+
+    def __init__(
+        self,
+        clock: Callable[[], float],
+        requests: GroupRequests,
+        watches: WatchClient,
+        exists: Callable[[], bool],
+        quorum_monitor: QuorumMonitor,
+        candidates: Callable[[], Sequence[AvailableNode]],
+        check: Check = nothing_refused,
+        least_wait_s: float = 0.0,
+        incidents: IncidentLog | None = None,
+        host_of: Callable[[str], str] = str,
+    ) -> None:
+        """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction.
+
+        ``host_of`` returns the node that runs a member's replica.
+        """
+        super().__init__(clock, incidents)
+        self._check = check
+        self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
+        self._exists = exists
+        self._host_of = host_of
+        self._quorum_monitor = quorum_monitor
+        self._candidates = candidates
+        self._least_wait_s = least_wait_s
+        self._requests = requests
+        self._watches = watches
+        self._session: _Session | None = None
+        self._opening = asyncio.Lock()
+        self._slots = asyncio.Semaphore(IN_FLIGHT)
+        self._uploads = ByteWindow()
+        self._downloads = ByteWindow()
+
+    @property
+    def exists(self) -> bool:
+        return self._exists() or self._quorum_monitor.is_starting
+
+    @property
+    def absence(self) -> str:
+        return self._quorum_monitor.absence
+
+    async def _fail_for_absence(self) -> None:
+        """Raises ``MinorityPartition``, unless the store is back after one tick of the loop."""
+        self._requests.check_open()
+        self._requests.members()  # asks for a new store, which the owner of a restored authority may have allowed
+        await asyncio.sleep(0)  # a program that tries again in a loop must let the node find the store
+        if absence := self.absence:
+            raise MinorityPartition(f"{absence}; nothing was changed")
+
+    def _deadline(self, timeout_s: float) -> Deadline:
+        """The deadline of a call. A timeout that the user has chosen is never extended.
+
+        A default timeout allows for what a first call may have to wait for: creating the store takes about 40 fsyncs,
+        its replica may then move to another process, and a new node behind a NAT must first get its relays. It also
+        grows with the store's latency, or an overloaded store would only do work whose callers have given up.
+        """
+        if not isinstance(timeout_s, DefaultTimeout):
+            return self._requests.deadline(timeout_s)
+        timeout_s = max(timeout_s, ROUND_TRIPS * self._requests.latency_s)
+        if self._quorum_monitor.is_to_be_created:  # its first election and writes can be as slow as its creation
+            timeout_s = max(timeout_s, self._least_wait_s)
+        return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
+
+    # -- transactions and reads ----------------------------------------------------------------------------------------
+
+    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
+        self._check(txn)
+        result = await self.execute(txn, timeout_s)
+        if isinstance(result, TxnDone):
+            return result
+        if result == CommandRefused(CommandRefusalReason.NO_LEASE):
+            raise LeaseGone
+        raise unexpected(result)
+
+    async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
+        txn = Txn((), reads)
+        self._check(txn)
+        if self.absence:
+            await self._fail_for_absence()
+        result, _ = await self._request(SubmitReads, encode_command(txn), self._deadline(timeout_s))
+        if isinstance(result, TxnDone):
+            return result
+        raise unexpected(result)
+
+    async def execute(self, command: Txn | GrantLease | RevokeLease, timeout_s: float) -> Result:
+        """Carry out a command exactly once, even if it is sent several times, and to several leaders.
+
+        The command has a number in this node's session, by which the store recognises a repetition.
+        """
+        if self.absence:
+            await self._fail_for_absence()
+        deadline = self._deadline(timeout_s)
+        operations = (*command.then, *command.else_) if isinstance(command, Txn) else ()
+        size = sum([len(each.value) for each in operations if isinstance(each, Put)])
+        async with self._reserve(self._uploads, size, deadline) if size > LARGE_BYTES else nullcontext(), self._slots:
+            while True:
+                session = await self._open_session(deadline)
+                if session.is_full and self._requests.remaining_s(deadline) > 0:
+                    await asyncio.sleep(FULL_SESSION_S)
+                    continue
+                result, sent = await self._execute_in(session, command, deadline)
+                if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
+                    return result
+                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and sent == 1:
+                    await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
+                    continue
+                session.end()
+                if sent > 1:
+                    raise MinorityPartition(
+                        "this node was disconnected for too long: the write may or may not have taken effect"
+                    )
+
+    async def _execute_in(
+        self, session: _Session, command: Txn | GrantLease | RevokeLease, deadline: Deadline
+    ) -> tuple[Result, int]:
+        number = session.next
+        session.next = session.next + 1
+        session.open[number] = None
+        try:
+            answered = next(iter(session.open))
+            data = encode_command(SessionCommand(session.lease.lease_id, number, answered, command))
+            return await self._request(SubmitCommands, data, deadline)
+        finally:
+            del session.open[number]
+
+    async def _request(self, kind: Submit, data: bytes, deadline: Deadline) -> tuple[Result, int]:
+        """Returns the result, and how often the request was sent. A deferred result is fetched when there is room."""
+        request = self._requests.submit(kind, data, deadline)
+        result = await request.future
+        if not (result.startswith(DEFERRED) and result[1:].isdigit()):
+            return decode_result(result), request.sent
+        async with self._reserve(self._downloads, int(result[1:]), deadline):
+            fetch = self._requests.submit(kind, data, deadline, has_large_result=True)
+            return decode_result(await fetch.future), request.sent + fetch.sent
+
+    @asynccontextmanager
+    async def _reserve(self, window: ByteWindow, size: int, deadline: Deadline) -> AsyncIterator[None]:
+        try:
+            async with window.reserve(size, partial(self._requests.remaining_s, deadline)):
+                yield
+        except TimeoutError:
+            raise self._requests.timeout_error(is_sent=self._exists()) from None
+
+    async def _open_session(self, deadline: Deadline) -> _Session:
+        session = self._session
+        if session is not None and not session.is_over:
+            return session
+        try:
+            async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
+                await self._opening.acquire()  # its holder may have a longer timeout
+        except TimeoutError:
+            raise self._requests.timeout_error(is_sent=self._exists()) from None
+        try:
+            session = self._session
+            if session is None or session.is_over:
+                lease = await self._grant(SESSION_S, deadline)
+                session = _Session(lease)
+                self._session = session
+                self.held_leases.hold(lease, session.end)
+            return session
+        finally:
+            self._opening.release()
+
+    async def _grant(self, ttl_s: float, deadline: Deadline) -> HeldLease:
+        """Get a lease outside of a session. If the command takes effect twice, the unused lease expires."""
+        if self.absence:
+            await self._fail_for_absence()
+        asked_at = self.clock()
+        request = self._requests.submit(SubmitCommands, encode_command(GrantLease(int(ttl_s * 1000))), deadline)
+        result = decode_result(await request.future)
+        if isinstance(result, LeaseGranted):
+            return HeldLease(result.lease, ttl_s, asked_at)
+        raise unexpected(result)
+
+    # -- leases --------------------------------------------------------------------------------------------------------
+
+    async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
+        deadline = self._deadline(timeout_s)
+        started_at = self._requests.store_started_at
+        lease = await self._grant(ttl_s, deadline)
+        if self._requests.store_started_at != started_at and self.clock() >= lease.renew_at:
+            lease = await self._grant(ttl_s, deadline)  # the wait for the store has used up much of the first lease
+        self.held_leases.hold(lease, lost)
+        return lease
+
+    async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
+        answer = await self._requests.ask(lambda ticket: RenewLeases(ticket, leases), timeout_s)
+        if isinstance(answer, LeasesRenewed):
+            return answer.leases
+        raise MinorityPartition("the Raft store has no leader")
+
+    async def revoke(self, lease: int, timeout_s: float) -> None:
+        self.held_leases.stop_renewing(lease)
+        await self.execute(RevokeLease(lease), timeout_s)
+
+    # -- for operators -------------------------------------------------------------------------------------------------
+
+    async def status(self, timeout_s: float) -> StrongStatus:
+        """The state of the group as its leader reports it or, without a leader, the member with the latest term."""
+        self._requests.check_open()
+        if not await self._find_store(timeout_s):
+            return StrongStatus()
+        found: list[StrongStatus] = []
+
+        async def poll() -> bool:
+            answers = await asyncio.gather(*map(self._status_of, self._requests.members()))
+            found[:] = [answer for answer in answers if answer is not None]
+            return any(one.role == "leader" for one in found)
+
+        await _until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
+        if not found:
+            silent = ", ".join(self._quorum_monitor.members_up())
+            raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
+        return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
+
+    async def _find_store(self, timeout_s: float) -> bool:
+        """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
+
+        It does not call ``members``, which would create the store.
+        """
+        quorum_monitor = self._quorum_monitor
+        if not self._exists() and not quorum_monitor.known:
+            await asyncio.gather(*map(self._status_of, quorum_monitor.informants()))
+
+        async def is_decided() -> bool:
+            return self._exists() or not quorum_monitor.known or bool(self.absence or quorum_monitor.missing(()))
+
+        await _until(is_decided, timeout_s)
+        if not self._exists() and quorum_monitor.known:
+            raise MinorityPartition(self.absence or quorum_monitor.explain())
+        return self._exists()
+
+    async def report(self, timeout_s: float) -> StrongStatus:
+        status = await self.status(timeout_s)
+        if not status.voters:
+            return status
+        if not status.leader:
+            self._quorum_monitor.hear(status.node_id, [voter.node_id for voter in status.voters])
+            return replace(status, absence=self._quorum_monitor.explain())
+        try:  # a leader that was cut off may not have noticed it yet
+            items, _ = await self.items(VOTERS_PREFIX, timeout_s)
+        except MinorityPartition as error:
+            return replace(status, absence=self.absence or str(error))
+        choices = VoterPlan.of(items).choices
+        added, removed = (tuple(name for name in choices if choices[name] is vote) for vote in (True, False))
+        return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
+
+    async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
+        status = await self._existing(timeout_s)
+        key = f"{CHOICE_PREFIX}{name}"
+        choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
+        self._check(Txn((), (choice,)))
+        voter_plan = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0])
+        nodes = self._candidates()
+        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
+        names += [*voter_plan.past_voters, *voter_plan.choices]
+        if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
+            raise UsageError(
+                f"there is no node {name!r} that can hold a replica of the Raft "
+                f"store{nearest(name, dict.fromkeys(names))}"
+            )
+        if refusal := refusal_of(name, vote, nodes, voter_plan):
+            raise UsageError(f"the voters were not changed: {refusal}")
+        await self.transact(Txn((), (choice,)), timeout_s)
+        after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
+
+        async def is_done() -> bool:
+            now = await self.status(timeout_s)
+            voters = [voter.node_id for voter in now.voters]
+            return now.role == "leader" and (name in voters if vote else not any(map(after.is_removed, voters)))
+
+        if vote is not None and not await _until(is_done, timeout_s):
+            raise NetworkError(
+                f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
+                "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
+            )
+        return await self.report(timeout_s)
+
+    async def snapshot(self, timeout_s: float) -> StrongStatus:
+        """Make all members write a snapshot of everything committed until now, and truncate their logs."""
+        before = await self._existing(timeout_s)
+        names = [member.node_id for member in (*before.voters, *before.learners)]
+        pending = dict.fromkeys(names)
+
+        async def poll() -> bool:
+            answers = await asyncio.gather(*(self._status_of(self._host_of(name)) for name in pending))
+            for name, status in zip(list(pending), answers, strict=True):
+                if status is not None and status.snapshot_index >= before.commit_index:
+                    del pending[name]
+            hosts = map(self._host_of, pending)
+            questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
+            await asyncio.gather(*questions)  # a member that is writing a snapshot already continues it
+            return not pending
+
+        if not await _until(poll, timeout_s):
+            raise NetworkError(
+                f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
+            )
+        return await self.report(timeout_s)
+
+    async def transfer(self, to: str, timeout_s: float) -> StrongStatus:
+        """Make this voter the leader, or for "" the one that has most of the log."""
+        before = await self._existing(timeout_s)
+        successor = to or _best_successor(before)
+        if successor not in [member.node_id for member in before.voters]:
+            names = ", ".join(member.node_id for member in before.voters)
+            raise UsageError(f"{successor!r} is not a Raft voter, so it cannot become the leader (voters: {names})")
+        if not before.leader:
+            raise MinorityPartition(self._quorum_monitor.explain())
+        now = before
+
+        async def has_taken_over() -> bool:
+            nonlocal now
+            now = await self.status(timeout_s)
+            return now.leader == successor
+
+        if successor != before.leader:
+            host = self._host_of(before.leader)
+            await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
+        if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
+            raise NetworkError(
+                f"{successor} did not become the leader (leader: {now.leader or 'none'}): check {successor}, and try "
+                "again"
+            )
+        return await self.report(timeout_s)
+
+    async def _existing(self, timeout_s: float) -> StrongStatus:
+        status = await self.status(timeout_s)
+        if not status.voters:
+            raise UsageError(
+                "this mesh has no Raft store yet: it is created when a job, strong key, lock or election is first used"
+            )
+        return status
+
+    async def _status_of(self, node_id: str) -> StrongStatus | None:
+        description = await self._ask(node_id, DescribeGroup)
+        return None if description is None else _status(node_id, description)
+
+    async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
+        try:
+            answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
+        except MinorityPartition:
+            return None
+        return answer if isinstance(answer, GroupDescription) else None
+
+    # -- watches -------------------------------------------------------------------------------------------------------
+
+    def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        return self._watches.watch(watched, since)
+
+    def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        return self._watches.watch(Range(prefix), since, prefers_leader=True)
+
+    def rights_changed(self) -> None:
+        """Continue the watches that have paused, and the calls that wait after a refusal."""
+        self._watches.rights_changed()
+        changed = self._new_rights
+        self._new_rights = asyncio.Event()
+        changed.set()
+
+    async def wait_after_refusal(self, last_s: float) -> float:
+        """The waits grow, since new rights end them. Only those that come with a new capability do not."""
+        wait_s = REFUSED_RETRY.longer(last_s)
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._new_rights.wait()
+        except TimeoutError:
+            return wait_s
+        return 0.0
+
+    def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        return self._watches.watch(watched, since, may_pause=True)
+
+    async def close(self, error: NetworkError) -> None:
+        self._requests.close(error)
+        self._watches.close(error)
+        await self.held_leases.close()
+
+
+class _Session:
+    """A lease that numbers commands, so that a command takes effect once even if it is sent twice."""
+
+    def __init__(self, lease: HeldLease) -> None:
+        self.lease = lease
+        self.is_over = False
+        self.open: dict[int, None] = {}  # numbers of the commands without an answer, in order
+        self.next = 1
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so many commands have overtaken a slow one that the store would refuse the next."""
+        return self.next - next(iter(self.open), self.next) >= WINDOW
+
+    def end(self) -> None:
+        """Mark the session as over, because its lease ended. The next command begins another one."""
+        self.is_over = True
+
+
+def _status(node_id: str, description: GroupDescription) -> StrongStatus:
+    leads = description.role == "leader"
+    members = {
+        each.name: StrongMember(
+            node_id=each.name,
+            match_index=description.last_index if leads and each.name == description.leader else each.match,
+            silent_s=each.heard_s,
+        )
+        for each in description.members
+    }
+    return StrongStatus(
+        node_id=description.leader if leads else node_id,
+        role=description.role,
+        term=description.term,
+        leader=description.leader,
+        voters=tuple(members[each.name] for each in description.members if each.is_voter),
+        learners=tuple(members[each.name] for each in description.members if not each.is_voter),
+        first_index=description.first_index,
+        last_index=description.last_index,
+        commit_index=description.commit,
+        snapshot_index=description.snapshot_index,
+        revision=description.revision,
+        keys=description.keys,
+    )
+
+
+def _best_successor(status: StrongStatus) -> str:
+    others = [member for member in status.voters if member.node_id != status.leader]
+    if not others:
+        raise UsageError("the Raft store has only one voter: start more nodes, which become voters automatically")
+    return max(others, key=lambda member: (member.match_index, -member.silent_s)).node_id
+
+
+async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
+    """Wait for a condition. Returns whether it became true in time."""
+    deadline = asyncio.get_running_loop().time() + timeout_s
+    while not await condition():
+        if asyncio.get_running_loop().time() >= deadline:
+            return False
+        await asyncio.sleep(STATUS_RETRY_S)
+    return True

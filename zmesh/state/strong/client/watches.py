@@ -1,0 +1,286 @@
+"""``WatchClient``: keeps watches running when their member is lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from itertools import count
+from typing import Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.process.loop import LoopThread
+from zmesh.errors import NetworkError, Refused
+from zmesh.security.policy.enforcer import PausedWatches
+from zmesh.state.protocol.kv_codec import CancelWatch, KeyEvents, StrongMessage, WatchBroken, WatchKeys
+from zmesh.state.protocol.kv_store import KeyValue, Range, Read, Txn
+from zmesh.state.strong.store import ChangesGone
+
+BACKLOG: Final = 65_536  # how many changes a reader may be behind
+# The same limit in bytes, for the watches of users and clients.
+BACKLOG_BYTES: Final = 64 * 1024 * 1024
+WATCH_RETRY_S: Final = 0.2
+CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a watch, which may hold many changes
+
+
+Check = Callable[[Txn], None]
+
+
+def nothing_refused(_txn: Txn) -> None:
+    """The ``Check`` of a mesh without a policy."""
+
+
+class WatchClient:
+    """The watches of this node on strong keys. If the member that serves a watch is lost, another one continues it.
+
+    Followers learn of a commit some milliseconds after the leader, so a watch can prefer the leader, and move with the
+    leadership. If the leader fails to serve it, it stays at another member until there is a new leader.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        send: Callable[[str, WatchKeys | CancelWatch], None],
+        members: Callable[[], Sequence[str]],
+        check: Check = nothing_refused,
+        pauses: PausedWatches | None = None,
+        own: str = "",
+    ) -> None:
+        """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``.
+
+        A watch begins at this node, ``own``, if that is a member.
+        """
+        self._pauses = pauses
+        self._own = own
+        self._leaders: list[str] = []  # the nodes that claim to lead, the latest claim last
+        self._unconfirmed: dict[int, float] = {}  # by watch: until when its member must answer
+        self._asked: dict[str, None] = {}  # the members that may have watches
+        self._loop = loop
+        self._send = send
+        self._members = members
+        self._check = check
+        self._rights_changed = asyncio.Event()
+        self._thread = LoopThread(loop)
+        self._numbers = count(1)
+        self._watches: dict[int, _Watch] = {}
+        self._next_index = 0
+        self._closed: NetworkError | None = None
+
+    async def watch(
+        self, watched: Read, since: int, *, may_pause: bool = False, prefers_leader: bool = False
+    ) -> AsyncGenerator[list[KeyValue], None]:
+        """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow."""
+        self._thread.check()
+        if self._closed is not None:
+            raise type(self._closed)(*self._closed.args)
+        watch = _Watch(next(self._numbers), watched, since, prefers_leader)
+        self._watches[watch.number] = watch
+        self._begin(watch.number)
+        watch.may_pause = may_pause
+        try:
+            while True:
+                changes = await watch.changes.get()
+                if isinstance(changes, NetworkError):
+                    raise changes
+                watch.waiting -= len(changes)
+                watch.waiting_bytes -= sum(len(each.value) for each in changes)
+                await self._until_allowed(watch)
+                yield changes
+        finally:
+            self._unpause(watch)
+            self._unconfirmed.pop(watch.number, None)
+            if self._watches.pop(watch.number, None) is not None and watch.node_id:
+                self._send(watch.node_id, CancelWatch(watch.number))
+
+    async def _until_allowed(self, watch: _Watch) -> None:
+        """A new policy may be here before the member has it. Raises ``Refused`` unless the watch may pause."""
+        while self._closed is None:
+            try:
+                return self._check(Txn((), (watch.watched,)))
+            except Refused:
+                if not watch.may_pause:
+                    raise
+            self._rights_changed.clear()
+            await self._rights_changed.wait()
+        raise type(self._closed)(*self._closed.args)
+
+    def _begin(self, number: int, lost: str = "") -> None:
+        """Start a watch at a member other than ``lost``, which may still be listed for some seconds."""
+        watch = self._watches.get(number)
+        if watch is None:
+            return
+        try:
+            self._check(Txn((), (watch.watched,)))
+        except Refused as error:
+            watch.node_id = ""
+            if not watch.may_pause:
+                self._fail(number, error)
+            else:
+                self._pause(watch, error)
+            return
+        self._unpause(watch)
+        members = [name for name in self._members() if name != lost]
+        if not members:
+            watch.node_id = ""
+            self._loop.call_later(WATCH_RETRY_S, self._begin, number)
+            return
+        watch.node_id = self._choose_member(watch, members)
+        watch.is_new = False
+        self._asked[watch.node_id] = None
+        is_prefix = isinstance(watch.watched, Range)
+        key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
+        if watch.node_id in watch.ignored:
+            self._renumber(watch)
+        self._unconfirmed[watch.number] = self._loop.time() + watch.attempt_s
+        self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.since))
+
+    def _choose_member(self, watch: _Watch, members: Sequence[str]) -> str:
+        self._next_index += 1
+        leader = self._leader
+        if watch.prefers_leader and leader in members and leader != watch.tried_leader:
+            watch.tried_leader = leader
+            return leader
+        return self._own if watch.is_new and self._own in members else members[self._next_index % len(members)]
+
+    @property
+    def _leader(self) -> str:
+        return self._leaders[-1] if self._leaders else ""
+
+    def update_leaders(self, claimants: Sequence[str]) -> None:
+        """Move the watches that prefer the leader to the latest claimant: a stalled leader keeps its claim."""
+        before = self._leader
+        self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
+        leader = self._leader
+        if leader in ("", before):
+            return
+        for watch in [watch for watch in self._watches.values() if watch.prefers_leader]:
+            watch.tried_leader = ""
+            if watch.node_id not in ("", leader):
+                self._send(watch.node_id, CancelWatch(watch.number))
+                self._renumber(watch)
+                self._begin(watch.number)
+
+    def _renumber(self, watch: _Watch) -> None:
+        """Changes that follow ignored ones may still be on their way, and must not be taken for the new beginning."""
+        del self._watches[watch.number]
+        self._unconfirmed.pop(watch.number, None)
+        watch.number = next(self._numbers)
+        watch.ignored = ()
+        self._watches[watch.number] = watch
+
+    def _pause(self, watch: _Watch, refusal: Refused) -> None:
+        watch.is_paused = True
+        watched = watch.watched
+        what = f"keys {watched.prefix}..." if isinstance(watched, Range) else f"key {watched.key}"
+        if self._pauses is not None:
+            self._pauses.begin(watch, f"watch of the strong {what}", str(refusal))
+
+    def _unpause(self, watch: _Watch) -> None:
+        watch.is_paused = False
+        if self._pauses is not None:
+            self._pauses.end(watch)
+
+    def receive(self, node_id: str, message: StrongMessage) -> None:
+        """Handle changes, or the end of a watch, from a member."""
+        if not isinstance(message, KeyEvents | WatchBroken):
+            return
+        watch = self._watches.get(message.watch)
+        if watch is None or watch.node_id != node_id:
+            if isinstance(message, KeyEvents):  # the watch has moved, and that member was not notified
+                self._send(node_id, CancelWatch(message.watch))
+                if watch is not None and node_id not in watch.ignored:
+                    watch.ignored += (node_id,)
+            return
+        self._unconfirmed.pop(message.watch, None)
+        watch.attempt_s = CONFIRMATION.first_s
+        if isinstance(message, WatchBroken):
+            self._broken(message, watch)
+            return
+        watch.tried_leader = ""
+        # A member that takes over the watch may repeat changes.
+        changes = [event for event in message.events if event.mod_revision >= watch.since]
+        watch.since = max(watch.since, message.revision + 1)
+        if changes:
+            watch.waiting += len(changes)
+            watch.waiting_bytes += sum(len(each.value) for each in changes)
+            watch.changes.put_nowait(changes)
+        if watch.waiting > BACKLOG or (watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES):
+            reason = (
+                f"this watch fell more than {BACKLOG} changes or {BACKLOG_BYTES >> 20} MiB behind: start a new watch"
+            )
+            self._fail(message.watch, NetworkError(reason))
+
+    def _broken(self, message: WatchBroken, watch: _Watch) -> None:
+        if message.oldest > watch.since:
+            self._fail(message.watch, ChangesGone())
+        else:
+            watch.node_id = ""
+            self._loop.call_later(WATCH_RETRY_S, self._begin, message.watch)
+
+    def _fail(self, number: int, error: NetworkError) -> None:
+        watch = self._watches.pop(number)
+        if watch.node_id:
+            self._send(watch.node_id, CancelWatch(number))
+        watch.changes.put_nowait(error)
+
+    def rights_changed(self) -> None:
+        """Continue the paused watches that are allowed again, and end forbidden ones that may not pause."""
+        self._rights_changed.set()
+        for number, watch in list(self._watches.items()):
+            if watch.is_paused:
+                self._begin(number)
+            elif not watch.may_pause:
+                try:
+                    self._check(Txn((), (watch.watched,)))
+                except Refused as error:
+                    self._fail(number, error)
+
+    def node_lost(self, node_id: str) -> None:
+        """Continue the watches of a lost member at another one."""
+        for number, watch in list(self._watches.items()):
+            if watch.node_id == node_id:
+                self._begin(number, node_id)
+
+    def reconcile(self) -> bool:
+        """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
+        if self._watches:
+            members = self._members()
+            now = self._loop.time()
+            if any(name not in members for name in self._asked):
+                self._asked = dict.fromkeys(name for name in self._asked if name in members)
+                for number, watch in list(self._watches.items()):
+                    if watch.node_id and watch.node_id not in members:
+                        self._begin(number)
+            for number in [number for number, until in self._unconfirmed.items() if now > until]:
+                del self._unconfirmed[number]
+                silent = self._watches.get(number)
+                if silent is not None and silent.node_id:
+                    silent.attempt_s = CONFIRMATION.longer(silent.attempt_s)
+                    self._begin(number, silent.node_id)
+        return bool(self._unconfirmed)
+
+    def close(self, error: NetworkError) -> None:
+        """End all watches with ``error``."""
+        watches = self._watches
+        self._watches = {}
+        self._closed = error
+        self._rights_changed.set()
+        for watch in watches.values():
+            watch.changes.put_nowait(error)
+
+
+class _Watch:
+    def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
+        self.number = number
+        self.prefers_leader = prefers_leader
+        self.tried_leader = ""  # until some member has accepted the watch
+        self.watched = watched
+        self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
+        self.since = since  # the first revision that has not arrived
+        self.node_id = ""
+        self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
+        self.waiting = 0
+        self.waiting_bytes = 0
+        self.may_pause = False  # whether it pauses, and does not fail, while the policy forbids it
+        self.is_paused = False
+        self.is_new = True
+        self.attempt_s = CONFIRMATION.first_s
