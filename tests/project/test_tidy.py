@@ -45,7 +45,7 @@ AWAITED_TASKS = {
     "zmesh/registry/discovery/mdns.py": 1,
     "zmesh/registry/discovery/dns.py": 1,
     "zmesh/registry/discovery/service.py": 1,
-    "zmesh/base/http/etcd_client.py": 1,
+    "zmesh/base/http/etcd_client.py": 2,  # a login, and the checks that last as long as one large request
     "zmesh/functions/remote.py": 2,
     "zmesh/functions/backends/calls.py": 1,
     "zmesh/functions/jobs/queries/index.py": 1,
