@@ -42,11 +42,10 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
-from zmesh.state.protocol.kv_codec import encode_piece
-from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
+from zmesh.state.protocol.large_values import SnapshotPacker
 from zmesh.state.protocol.raft import Configuration, EntryKind
 from zmesh.state.protocol.recovery import leaped, replay
-from zmesh.state.strong.disk import load_store
+from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
@@ -148,12 +147,20 @@ def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
             members = _members_of(found)
             is_alone = found.hard_state is not None and members == Configuration((found.hard_state.node,)).to_bytes()
             if found.entries and (is_alone or starts_new_group):
-                store, index, term = _replayed(log, found)
-                _store_snapshot(log, store.freeze(), index, term, members)
+                _replace_log(log, found, members, leaps=False)
             elif found.snapshot is not None:
                 wait_for(partial(log.compact, found.snapshot.last_index))
-            wait_for(partial(journal.scrub, rewrites=True))
-        work.rename(copy)
+            contents = load_contents(log, log.load_now().snapshot)
+            for numbers in () if log.is_damaged else contents.values.take_unused():
+                wait_for(partial(log.values.delete, numbers))
+        # A plain VACUUM would build the whole new file in memory.
+        copy.touch(0o600)
+        try:
+            with closing(connect(work)) as connection:
+                connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # no shared memory, which network disks lack
+                connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(copy.absolute()),))
+        except sqlite3.Error as error:
+            raise explain(error, copy) from error
 
 
 def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
@@ -212,7 +219,7 @@ def _kind_of(copy: Path, path: Path) -> Schema:
             raise Unreadable("the file is not a journal that this version of zmesh can read")
         verify(connection, schema)
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if not schema.oldest <= version <= schema.version:
+        if not schema.oldest <= version <= max(schema.version, schema.newest):
             raise Unreadable("the file has an unknown schema version")
     return schema
 
@@ -283,7 +290,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
     try:
         log = RaftLog(journal)
         wait_for(partial(log.bootstrap_new_group, os.urandom(GROUP_ID_BYTES), node_id))
-        _write_snapshot(log, _replayed(log, log.load_now()), node_id)
+        _replace_log(log, log.load_now(), Configuration((node_id,)).to_bytes(), leaps=True)
     finally:
         journal.close()
 
@@ -298,7 +305,7 @@ def leap_if_alone(path: Path, node_id: str) -> bool:
         found = log.load_now()
         is_alone = not log.damage and _members_of(found) == Configuration((node_id,)).to_bytes()
         if is_alone:
-            _write_snapshot(log, _replayed(log, found), node_id)
+            _replace_log(log, found, _members_of(found), leaps=True)
     return is_alone
 
 
@@ -310,34 +317,20 @@ def _members_of(found: StoredLog) -> bytes:
     return b"" if found.snapshot is None else found.snapshot.configuration
 
 
-def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
-    """Apply all entries of the log. Returns the store, and the index and term of the last entry.
+def _replace_log(log: RaftLog, found: StoredLog, configuration: bytes, *, leaps: bool) -> None:
+    """Apply all entries of the log, and replace them with a snapshot. If it ``leaps``, it has higher fencing tokens.
 
-    The last entries may not have been committed, so the store may contain changes that were never acknowledged.
+    The last entries may not have been committed, so the snapshot may contain changes that were never acknowledged.
     """
-    snapshot = found.snapshot
-    store = KeyValueStore()
-    index = 0
-    term = 0
-    if snapshot is not None:
-        index = snapshot.last_index
-        term = snapshot.last_term
-        store = load_store(log, snapshot)
+    contents = load_contents(log, found.snapshot)
+    index, term = (0, 0) if found.snapshot is None else found.snapshot[:2]
     for batch in found.entries:
         term = batch.term
-        replay(store, batch.first, [(batch.term, batch.kind, batch.payloads)], index)
+        replay(contents.store, batch.first, [(batch.term, batch.kind, batch.payloads)], index)
         index = batch.end - 1
-    return store, index, term
-
-
-def _write_snapshot(log: RaftLog, last: tuple[KeyValueStore, int, int], node_id: str) -> None:
-    store, index, term = last
-    _store_snapshot(log, leaped(store.freeze(), now_ms()), index, term, Configuration((node_id,)).to_bytes())
-
-
-def _store_snapshot(log: RaftLog, snapshot: StoreSnapshot, index: int, term: int, configuration: bytes) -> None:
+    snapshot = contents.store.freeze()
     wait_for(log.snapshots.begin)
-    for piece in snapshot.pieces():
-        wait_for(partial(log.snapshots.append, encode_piece(piece)))
+    for pieces, values in SnapshotPacker(contents.values).batches(leaped(snapshot, now_ms()) if leaps else snapshot):
+        wait_for(partial(log.snapshots.extend, pieces, values))
     wait_for(partial(log.snapshots.finish, index, term, configuration))
     wait_for(partial(log.compact, index))

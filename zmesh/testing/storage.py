@@ -21,8 +21,8 @@ from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy_codec import encode_context
 from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
-from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
-from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
+from zmesh.state.protocol.kv_store import KeyValueStore
+from zmesh.state.protocol.large_values import LargeValues, PieceBatch, Values
 from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
@@ -37,7 +37,7 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
-from zmesh.state.strong.disk import LockHolder, OnWritten
+from zmesh.state.strong.disk import DiskBackedStore, LockHolder, OnWritten
 from zmesh.state.weak.disk import ID_CHARS, changes_of, restore
 from zmesh.state.weak.rollback_detection import OnDone
 from zmesh.testing.world import Host
@@ -204,7 +204,7 @@ FULL: Final = "the simulated disk is full"
 
 
 class SimulatedMemberDisk:
-    """A ``ReplicaDisk`` on the simulated disk. It fails on a gap in the log, as the SQLite file does."""
+    """A simulated ``ReplicaDisk`` and ``ValueDisk``. It fails on a gap in the log, as the SQLite file does."""
 
     def __init__(
         self, host: Host, node_id: str, call: Callable[..., object], on_done: OnWritten, owner: Host | None = None
@@ -218,18 +218,16 @@ class SimulatedMemberDisk:
         self._entries: dict[int, tuple[int, int, bytes]] = {}
         self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
         self._incoming: list[bytes] = []
+        self._values: Values = {}
         self._log = CommitLog(host, NAME, owner)
         for record in self._log.records:
             self._apply(record)
-        self.store = self._restored()
+        self._load()
 
-    def _restored(self) -> KeyValueStore:
-        if not self._snapshot[1]:
-            return KeyValueStore()
-        restoring = SnapshotLoader()
-        for piece in self._snapshot[1]:
-            restoring.add(decode_piece(piece))
-        return restoring.store
+    def _load(self) -> None:
+        sizes = {number: len(value) for number, value in self._values.items()}
+        self.contents = DiskBackedStore(self, LargeValues(sizes, self._values.__getitem__))
+        self.contents.load(self._snapshot[1])
 
     def take_stored(self) -> StoredState:
         point = self._snapshot[0]
@@ -239,7 +237,7 @@ class SimulatedMemberDisk:
     # -- the group -----------------------------------------------------------------------------------------------------
 
     async def bootstrap(self, group_id: bytes, node_id: str) -> None:
-        await self.store_snapshot(SnapshotPoint(0, 0, *Configuration((node_id,))), KeyValueStore().freeze())
+        await self.contents.save(self, SnapshotPoint(0, 0, *Configuration((node_id,))), KeyValueStore().freeze())
         await self.enter(group_id, node_id)
 
     async def enter(self, group_id: bytes, node_id: str) -> None:
@@ -247,7 +245,7 @@ class SimulatedMemberDisk:
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         await self._commit(["reset", group_id, node_id, term, leader])
-        self.store = KeyValueStore()
+        self._load()
 
     async def change_group(self, group_id: bytes) -> None:
         await self.enter(group_id, self.node_id)
@@ -261,8 +259,8 @@ class SimulatedMemberDisk:
         entries = [[term, int(kind), data] for _, term, kind, data in numbered(effect.first, effect.batches)]
         self._submit(effect.token, ["log", effect.hard_state, effect.truncate_from, effect.first, entries])
 
-    def store_piece(self, effect: StorePiece) -> None:
-        self._submit(effect.token, ["piece", effect.number, effect.data])
+    def store_piece(self, effect: StorePiece, data: bytes, values: Values) -> None:
+        self._submit(effect.token, ["piece", effect.number, data, values])
 
     def install(self, effect: InstallSnapshot, pieces: int) -> None:
         self._submit(effect.token, ["install", _to_record(effect.point)])
@@ -294,8 +292,22 @@ class SimulatedMemberDisk:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
-        await self._commit(["own", _to_record(point), [encode_piece(piece) for piece in snapshot.pieces()]])
+    async def store_snapshot(self, point: SnapshotPoint, batches: Iterable[PieceBatch]) -> None:
+        pieces = []
+        for batch, values in batches:
+            pieces += batch
+            if values:
+                await self._commit(["values", values, []])
+        await self._commit(["own", _to_record(point), pieces])
+
+    def write(self, values: Values, done: Done[None]) -> None:
+        self._write(["values", values, []], lambda error: self._call(done, None, error))
+
+    def read(self, numbers: Sequence[int], done: Done[Values]) -> None:
+        asyncio.get_running_loop().call_later(READ_S, done, {each: self._values[each] for each in numbers}, None)
+
+    def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
+        self._write(["values", {}, numbers], lambda error: self._call(done, len(numbers), error))
 
     async def read_piece(self, effect: ReadPiece) -> tuple[bytes, bool] | None:
         await asyncio.sleep(READ_S)
@@ -343,7 +355,13 @@ class SimulatedMemberDisk:
         last = min(index, self._snapshot[0].index)
         self._entries = {at: entry for at, entry in self._entries.items() if at > last}
 
-    def _keep_piece(self, number: int, data: bytes) -> None:
+    def _change_values(self, written: Values, deleted: list[int]) -> None:
+        self._values |= written
+        for number in deleted:
+            self._values.pop(number, None)
+
+    def _keep_piece(self, number: int, data: bytes, values: Values) -> None:
+        self._values |= values
         if number == 0:
             self._incoming = []
         self._incoming.append(data)
@@ -371,6 +389,7 @@ class SimulatedMemberDisk:
         "damage": _damage,
         "log": _write_log,
         "compact": _compact,
+        "values": _change_values,
         "piece": _keep_piece,
         "install": _install,
         "own": _replace,

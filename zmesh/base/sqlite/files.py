@@ -42,6 +42,7 @@ class Schema(Struct, frozen=True):
     ``check`` checks the rows in the transaction that opens the file. It repairs damage if possible, returns the losses,
     and raises ``Unreadable`` if the file must be set aside. If a file replaces another one, its ``parts`` are marked as
     damaged. Files from the version ``oldest`` on have the same tables: opening one changes its version to this one.
+    A write that earlier releases would misread may raise the version further, up to ``newest``.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Schema(Struct, frozen=True):
     parts: int = 0
     version: int = 1
     oldest: int = 1
+    newest: int = 1
 
 
 def create(connection: sqlite3.Connection, schema: Schema, *, is_successor: bool) -> None:
@@ -268,10 +270,11 @@ def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> Open
     if modes[1] != (b"wal",):
         raise Unreadable("the file cannot be put into WAL mode")
     (version,) = connection.execute("PRAGMA user_version").fetchone()
-    if version > schema.version:
+    newest = max(schema.version, schema.newest)
+    if version > newest:
         raise JournalError(
             f"the journal {path} was written by a newer version of zmesh (schema {version}; this version supports "
-            f"{schema.version}): upgrade zmesh. If no newer version ever ran here, the file is corrupt: move it away "
+            f"{newest}): upgrade zmesh. If no newer version ever ran here, the file is corrupt: move it away "
             "to start with an empty journal"
         )
     if version < schema.oldest:
@@ -282,7 +285,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> Open
     losses = schema.check(connection)
     journal_id = read_id(connection)
     _try_to_write(connection)
-    if version != schema.version:
+    if version < schema.version:
         connection.execute(f"PRAGMA user_version = {schema.version}")
     connection.execute("COMMIT")
     # A killed process may have written rows that are not on the disk yet. Sync them before this process relies on them.

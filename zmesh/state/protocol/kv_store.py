@@ -219,7 +219,8 @@ class KeyValueStore:
     clock, proposes that entry (``LeaseTimers``).
 
     Only ``apply`` changes the state. Reads are possible at any time. A revision is the number of a transaction that
-    changed something; revisions have no gaps.
+    changed something; revisions have no gaps. In place of a large value, a key or a result may have a
+    ``ValueReference`` (large_values.py). Events always have the value itself.
     """
 
     __slots__ = ("_items", "_leases", "applied", "last_lease")
@@ -271,10 +272,6 @@ class KeyValueStore:
         """The total length of all keys and values, which counts toward the store's budget."""
         return self._items.used_bytes
 
-    def value_bytes(self) -> int:
-        """The size of all values. This visits every key."""
-        return sum([len(item.value) for item in self._items.now.values()])
-
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def freeze(self) -> StoreSnapshot:
@@ -300,6 +297,17 @@ class KeyValueStore:
         for answer in answers:
             self._leases[answer.lease].answers[answer.sequence] = answer.result
         self._items.restore(items)
+
+    def adopt(self, piece: Piece) -> None:
+        """Take over a piece's references to large values, for the keys and answers that have not changed since."""
+        for answer in piece.answers:
+            lease = self._leases.get(answer.lease)
+            if lease is not None and answer.sequence in lease.answers:
+                lease.answers[answer.sequence] = answer.result
+        now = self._items.now
+        for item in piece.items:
+            if item.key in now and now[item.key].mod_revision == item.mod_revision:
+                now[item.key] = item
 
     # -- commands ------------------------------------------------------------------------------------------------------
 

@@ -1,28 +1,40 @@
 """The disk of a Raft replica: a ``ReplicaFile``, or a disk of the simulator.
 
 ``ReplicaDisk`` carries out the Raft machine's write effects in the background. ``ReplicaStorage`` is its location, with
-the small files beside it from which a node notices that it has lost its log. ``tables.py`` has the SQL.
+the small files beside it from which a node notices that it has lost its log. ``DiskBackedStore`` moves the store's
+contents between memory and either disk. ``tables.py`` has the SQL.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import msgspec
+
 from zmesh.base.config import NAME_PATTERN
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss, delete_file, set_aside
-from zmesh.base.sqlite.journal import Journal
+from zmesh.base.sqlite.journal import Done, Journal
 from zmesh.errors import JournalError, check
 from zmesh.security.crypto.keys import FileLock, explained, is_there, read_private, sync_directory, write_private
 from zmesh.security.keystore import NodeStore, StateFiles
-from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
-from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot, load_snapshot
+from zmesh.state.protocol.kv_codec import decode_piece
+from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
+from zmesh.state.protocol.large_values import (
+    LargeValues,
+    PieceBatch,
+    SnapshotPacker,
+    ValueReference,
+    Values,
+    batched,
+    is_movable,
+)
 from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
@@ -36,6 +48,7 @@ from zmesh.state.protocol.raft import (
     StoredState,
     StorePiece,
 )
+from zmesh.state.protocol.raft.log import Log
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
 
 OnWritten = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
@@ -46,7 +59,7 @@ class ReplicaDisk(Protocol):
 
     group_id: bytes  # b"" until it belongs to a group
     node_id: str
-    store: KeyValueStore
+    contents: DiskBackedStore
 
     @property
     def damage(self) -> str:
@@ -73,8 +86,8 @@ class ReplicaDisk(Protocol):
     def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
         """Write the hard state and entries in one transaction. The headroom is the room kept for other files."""
 
-    def store_piece(self, effect: StorePiece) -> None:
-        """Write a piece of the leader's snapshot."""
+    def store_piece(self, effect: StorePiece, data: bytes, values: Values) -> None:
+        """Write a piece of the leader's snapshot, packed as ``data``, with its large values."""
 
     def install(self, effect: InstallSnapshot, pieces: int) -> None:
         """Make the leader's snapshot the present one, once all its pieces are stored."""
@@ -82,7 +95,7 @@ class ReplicaDisk(Protocol):
     def compact(self, index: int) -> None:
         """Delete the entries up to ``index``, in the background."""
 
-    async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
+    async def store_snapshot(self, point: SnapshotPoint, batches: Iterable[PieceBatch]) -> None:
         """Write a snapshot that this node has made. Raises ``JournalError``."""
 
     async def read_piece(self, effect: ReadPiece) -> tuple[bytes, bool] | None:
@@ -90,6 +103,105 @@ class ReplicaDisk(Protocol):
 
     def close(self) -> None:
         """Commit everything, and close. Blocks."""
+
+
+class ValueDisk(Protocol):
+    """The part of a disk that has the large values. See ``ValueTable``."""
+
+    def write(self, values: Values, done: Done[None]) -> None: ...
+    def read(self, numbers: Sequence[int], done: Done[Values]) -> None: ...
+    def delete(self, numbers: Sequence[int], done: Done[int]) -> None: ...
+
+
+class DiskBackedStore:
+    """A replica's ``store``, whose keys and small values are in memory, and whose large values are on the disk.
+
+    The store gets a reference only after its value was committed. Unless noted, the coroutines raise ``JournalError``.
+    """
+
+    def __init__(self, disk: ValueDisk, values: LargeValues) -> None:
+        self.store = KeyValueStore()
+        self.values = values
+        self.snapshot = SnapshotPacker(values)  # of the snapshot on the disk, which needs its values after a crash
+        self._disk = disk
+        self._incoming: tuple[int, SnapshotLoader, SnapshotPacker] | None = None  # with the snapshot's last index
+
+    def load(self, pieces: Iterable[bytes], rewrite: Callable[[int, bytes, Values], None] | None = None) -> None:
+        """Load the disk's snapshot. ``rewrite`` converts the pieces of earlier formats. Raises ``LookupError``."""
+        loader = SnapshotLoader()
+        for stored in map(self.values.unpack, pieces):
+            piece, data, values = self.snapshot.pack(stored)
+            try:
+                if values and rewrite is not None:
+                    rewrite(piece.number, data, values)
+            except JournalError:
+                # The disk is full, so the values stay in memory until the next snapshot.
+                rewrite = None
+            loader.add(stored if rewrite is None else piece)
+            if piece.is_last:
+                self.store = loader.store
+
+    async def save(self, file: ReplicaDisk, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
+        """Write a snapshot, and drop its large values from memory."""
+        if self._incoming is not None and self._incoming[0] <= point.index:
+            self._incoming = None
+        store = self.store
+        packer = SnapshotPacker(self.values)
+        await file.store_snapshot(point, packer.batches(snapshot))
+        # The leader's snapshot may have replaced the store meanwhile.
+        if store is self.store:
+            self.snapshot = packer
+            self._adopt(packer)
+
+    def _adopt(self, packer: SnapshotPacker) -> None:
+        while packer.changed:
+            self.store.adopt(packer.changed.pop())
+
+    async def spill(self, log: Log, last: int) -> None:
+        """Move large values to the disk without a snapshot, and also the log's large payloads up to ``last``."""
+        large = [index for index in range(log.base_index + 1, last + 1) if is_movable(log.payload(index))]
+        for indexes in batched(large, lambda index: len(log.payload(index))):
+            values: Values = {}
+            references = {index: self.values.add(log.payload(index), values) for index in indexes}
+            await wait_for_callback(partial(self._disk.write, values))
+            for index, reference in references.items():
+                log.replace(index, reference)
+        packer = SnapshotPacker(self.values)
+        for _, values in packer.batches(self.store.freeze()) if large else ():
+            await wait_for_callback(partial(self._disk.write, values))
+            self._adopt(packer)
+
+    def receive(self, effect: StorePiece) -> tuple[bytes, Values]:
+        """Add a piece of the leader's snapshot. Returns what the disk must store."""
+        if self._incoming is None or effect.number == 0:
+            self._incoming = effect.point.index, SnapshotLoader(), SnapshotPacker(self.values)
+        _, loader, packer = self._incoming
+        piece, data, values = packer.pack(decode_piece(effect.data))
+        loader.add(piece)
+        return data, values
+
+    def restore(self) -> None:
+        """Continue with the leader's snapshot, which the disk has installed."""
+        if self._incoming is not None:
+            _, loader, self.snapshot = self._incoming
+            self.store = loader.store
+            self._incoming = None
+
+    async def encode(self, messages: Sequence[object]) -> list[bytes]:
+        """Encode messages for another node, with values in place of references. Also raises ``Unreadable``."""
+        references: list[ValueReference] = []
+        msgspec.msgpack.encode(messages, enc_hook=references.append)
+        sizes = {each.number: each.size for each in references}
+        values: Values = {}
+        for numbers in batched(sizes, sizes.__getitem__):
+            values.update(await wait_for_callback(partial(self._disk.read, numbers)))
+        return [msgspec.msgpack.encode(message, enc_hook=lambda each: values[each.number]) for message in messages]
+
+    async def delete_unused(self) -> None:
+        """Delete the values that nothing refers to. If the disk fails, they stay until the next start."""
+        for numbers in self.values.take_unused():
+            with suppress(JournalError):
+                await wait_for_callback(partial(self._disk.delete, numbers))
 
 
 class LockHolder(NamedTuple):
@@ -176,7 +288,7 @@ class ReplicaFile:
             self.node_id = state.node or node_id
             self._hard_state = state
             self._snapshot = found.snapshot
-            self.store = KeyValueStore() if found.snapshot is None else load_store(self._log, found.snapshot)
+            self.contents = load_contents(self._log, found.snapshot)
         except BaseException:
             self._journal.close()
             raise
@@ -200,7 +312,7 @@ class ReplicaFile:
         """See ``ReplicaDisk``. Also raises ``KeystoreError``."""
         founder = SnapshotPoint(0, 0, *Configuration((node_id,)))
         # first, so that a file that names its group is complete
-        await self.store_snapshot(founder, KeyValueStore().freeze())
+        await self.contents.save(self, founder, KeyValueStore().freeze())
         await self._begin(group_id, node_id)
 
     async def enter(self, group_id: bytes, node_id: str) -> None:
@@ -225,7 +337,7 @@ class ReplicaFile:
         self._hard_state = state
         self._snapshot = None
         self._entries = []
-        self.store = KeyValueStore()
+        self.contents = await in_thread(load_contents, self._log, None)
 
     async def change_group(self, group_id: bytes) -> None:
         await wait_for_callback(partial(self._log.bootstrap_new_group, group_id, self.node_id))
@@ -257,10 +369,10 @@ class ReplicaFile:
             ),
         )
 
-    def store_piece(self, effect: StorePiece) -> None:
+    def store_piece(self, effect: StorePiece, data: bytes, values: Values) -> None:
         if effect.number == 0:
             self._log.incoming.begin()
-        self._submit(effect.token, lambda done: self._log.incoming.append(effect.data, done))
+        self._submit(effect.token, partial(self._log.incoming.extend, [data], values))
 
     def install(self, effect: InstallSnapshot, pieces: int) -> None:
         self._snapshot = _snapshot_of(effect.point, pieces)
@@ -279,15 +391,15 @@ class ReplicaFile:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
-        """See ``ReplicaDisk``. Writes piece by piece, so that other writes continue meanwhile."""
+    async def store_snapshot(self, point: SnapshotPoint, batches: Iterable[PieceBatch]) -> None:
+        """See ``ReplicaDisk``. Writes batch by batch, so that other writes continue meanwhile."""
         snapshots = self._log.snapshots
         pieces = 0
         await wait_for_callback(snapshots.begin)
         try:
-            for piece in snapshot.pieces():
-                await wait_for_callback(partial(snapshots.append, encode_piece(piece)))
-                pieces += 1
+            for batch, values in batches:
+                await wait_for_callback(partial(snapshots.extend, batch, values))
+                pieces += len(batch)
         except JournalError:
             await wait_for_callback(snapshots.begin)  # deletes the pieces, which may have taken the last room
             raise
@@ -398,7 +510,13 @@ def _snapshot_of(point: SnapshotPoint, pieces: int) -> StoredSnapshot:
     return StoredSnapshot(point.index, point.term, point.configuration.to_bytes(), pieces)
 
 
-def load_store(log: RaftLog, snapshot: StoredSnapshot) -> KeyValueStore:
-    """Load the store from a snapshot. Blocks."""
-    pieces = [decode_piece(log.snapshots.piece_now(snapshot, number)) for number in range(snapshot.pieces)]
-    return load_snapshot(pieces) if pieces else KeyValueStore()
+def load_contents(log: RaftLog, snapshot: StoredSnapshot | None) -> DiskBackedStore:
+    """Load the store from the present snapshot, or mark the file as damaged if a value is missing. Blocks."""
+    contents = DiskBackedStore(log.values, log.values.load_now())
+    if snapshot is not None:
+        pieces = (log.snapshots.piece_now(snapshot, number) for number in range(snapshot.pieces))
+        try:
+            contents.load(pieces, log.snapshots.rewrite_now)
+        except LookupError as error:
+            log.mark_invalid(str(error))
+    return contents

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
 
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import Unreadable
 from zmesh.errors import JournalError, ProtocolViolation
 from zmesh.state.flow_control import LARGE_BYTES, WINDOW_BYTES, Reply
 from zmesh.state.protocol.kv_codec import (
@@ -40,7 +41,6 @@ from zmesh.state.protocol.kv_codec import (
     WatchBroken,
     WatchKeys,
     decode_command,
-    decode_piece,
     decode_request,
     encode_command,
     encode_raft,
@@ -65,7 +65,6 @@ from zmesh.state.protocol.kv_store import (
     ReadResult,
     Result,
     SessionCommand,
-    SnapshotLoader,
     StoreSnapshot,
     Txn,
     TxnDone,
@@ -113,6 +112,11 @@ KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the las
 LOG_CHECK_S: Final = 30.0
 MIN_RECLAIMED_ENTRIES: Final = 500
 MAX_WRITE_AMPLIFICATION: Final = 4  # bytes of values in such a snapshot, for each byte of the log that it drops
+# Of the log and of deleted values, which a snapshot frees if it is smaller than that. This bounds a replica's memory.
+RECLAIMED_BYTES: Final = 40 * 1024 * 1024
+SPILL_BYTES: Final = 16 * 1024 * 1024  # of further entries, while that snapshot waits for a follower
+POSTPONE_S: Final = 0.2  # until the leader checks again whether that follower has caught up
+MAX_POSTPONED: Final = 50_000  # entries; small ones stay in memory, and the follower's disk may be full
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
@@ -160,7 +164,9 @@ class RaftReplica:
         tasks: Tasks,
     ) -> None:
         """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
-        self.store: KeyValueStore = file.store
+        self.store = file.contents.store
+        self.damage = ""  # what a read has found wrong with the disk
+        self._contents = file.contents
         self._loop = loop
         self._clock = clock
         self._file = file
@@ -170,16 +176,19 @@ class RaftReplica:
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
         # committed entries, and the reads behind them, that wait for later ticks of the loop
         self._backlog: deque[Apply | ReadsReady] = deque()
-        self._restoring: SnapshotLoader | None = None
         self._pieces = 0
         # the last message and its encoding, since several members may get it
         self._encoded: tuple[Any, bytes] = (None, b"")
+        self._delayed_sends: dict[str, asyncio.Task[None]] = {}  # by member: the last one that waits for the disk
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._tasks = tasks
         self._needs_room = False  # a write has failed since the last snapshot began
         self._room_at = 0.0  # when that may cause the next one
         self._log_check_at = clock() + LOG_CHECK_S
+        self._postponed_until = 0.0
+        self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+        self._saved_bytes = self.store.used_bytes  # at the last snapshot
         # of the last failed write
         self._failure = ""
         self._failed_at = -NEVER
@@ -190,6 +199,7 @@ class RaftReplica:
         self._summarized_end = (0, 0)  # the term and index of the last entry in that summary
         self._summary_lock = asyncio.Lock()
         self._is_closed = False
+        self._delete_unused()
         self._arm()
 
     @property
@@ -291,10 +301,43 @@ class RaftReplica:
             self._arm()
 
     def _send_message(self, effect: Send) -> None:
+        before = self._delayed_sends.get(effect.to) if effect.is_ordered else None
         if self._encoded[0] is not effect.message:
-            self._encoded = effect.message, encode_raft(effect.message)
-        is_election = type(effect.message) in ELECTION
-        self._send(effect.to, self._encoded[1], is_election=is_election, is_ordered=effect.is_ordered)
+            try:
+                self._encoded = effect.message, encode_raft(effect.message)
+            except TypeError:
+                # The message has references to payloads on the disk.
+                self._encoded = effect.message, b""
+        if self._encoded[1] and (before is None or before.done()):
+            is_election = type(effect.message) in ELECTION
+            self._send(effect.to, self._encoded[1], is_election=is_election, is_ordered=effect.is_ordered)
+        else:
+            self._delayed_sends[effect.to] = self._tasks.spawn(self._send_after(before, effect), "sending the Raft log")
+
+    async def _send_after(self, before: asyncio.Task[None] | None, effect: Send) -> None:
+        encoded = await self._encode([effect.message])
+        if before is not None:
+            await before
+        if encoded and not self._is_closed:
+            self._send(effect.to, encoded[0], is_election=False, is_ordered=True)
+
+    async def _encode(self, messages: Sequence[object]) -> list[bytes]:
+        """Encode messages with their large values. Returns none if those cannot be read."""
+        try:
+            return await self._contents.encode(messages)
+        except Unreadable as error:
+            self.damage = str(error)
+        except JournalError as error:
+            logger.warning("cannot read a value of the Raft store: %s", error)
+        return []
+
+    def encode_later(self, results: Sequence[Result], done: Callable[[list[bytes]], None]) -> None:
+        """Call ``done`` with the encoded results once their large values are read, or with none if that fails."""
+        task = self._tasks.spawn(self._encode_for(results, done), "reading large values")
+        task.add_done_callback(lambda _: done([]) if task.cancelled() else None)
+
+    async def _encode_for(self, results: Sequence[Result], done: Callable[[list[bytes]], None]) -> None:
+        done(await self._encode(results))
 
     def _persist(self, effect: Persist) -> None:
         # A leader whose own write fails steps down. So entries that come again in the same term are on its disk, and
@@ -303,22 +346,20 @@ class RaftReplica:
         self._file.persist(effect, may_use_headroom=is_repeated)
 
     def _store_piece(self, effect: StorePiece) -> None:
+        self._file.store_piece(effect, *self._contents.receive(effect))
+        self._pieces = effect.number + 1
         if effect.number == 0:
-            self._restoring = SnapshotLoader()
-            self._pieces = 0
-        if self._restoring is not None:
-            self._restoring.add(decode_piece(effect.data))
-        self._pieces += 1
-        self._file.store_piece(effect)
+            self._delete_unused()
 
     def _install(self, effect: InstallSnapshot) -> None:
         self._file.install(effect, self._pieces)
 
     def _restore(self, _effect: Restore) -> None:
         self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
-        if self._restoring is not None:
-            self.store = self._restoring.store
-            self._restoring = None
+        self._contents.restore()
+        self.store = self._contents.store
+        self._saved_bytes = self.store.used_bytes
+        self._delete_unused()
         self._server.restored()
 
     def _committed(self, effect: Apply) -> None:
@@ -354,17 +395,17 @@ class RaftReplica:
             else:
                 self._server.applied((), term)
             index += len(payloads)
-        now = self._clock()
-        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY)
-        if is_due or (self._needs_room and now >= self._room_at):
-            self.store_snapshot()
-        elif now >= self._log_check_at:
-            self._log_check_at = now + LOG_CHECK_S
-            self._snapshot_if_cheap(now)
+        self._reclaim(self._clock())
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
         commands = list(map(decode_command, payloads))
-        results = list(map(self.store.apply, count(first), commands))
+        try:
+            results = list(map(self.store.apply, count(first), commands))
+        except (Unreadable, JournalError) as error:
+            # A comparison could not read its value, so the store no longer follows the log.
+            self.damage = str(error)
+            self.stop()
+            raise
         self._server.applied(zip(commands, results, strict=True), term)
         self.pending.applied(first, term, results)
 
@@ -394,10 +435,49 @@ class RaftReplica:
             self._is_storing = True
             self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
 
+    def _reclaim(self, now: float) -> None:
+        """Begin a snapshot if one is due. While it has to wait for a follower, move large values without it."""
+        if self._is_storing:
+            return
+        log_bytes = self.machine.state.log.size_bytes
+        deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
+        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self._contents.snapshot.size_bytes)
+        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY, is_large=is_large)
+        if (is_due and not self._is_postponed(now)) or (self._needs_room and now >= self._room_at):
+            self.store_snapshot()
+        elif log_bytes > self._spill_at_bytes:
+            self._spill_at_bytes = log_bytes + SPILL_BYTES
+            self._is_storing = True
+            self._tasks.spawn(self._spill(), "moving large values to the disk")
+        elif now >= self._log_check_at:
+            self._log_check_at = now + LOG_CHECK_S
+            self._snapshot_if_cheap(now)
+
+    def _is_postponed(self, now: float) -> bool:
+        """Whether a follower needs entries that a snapshot would drop, and they are cheaper to send than the store."""
+        state = self.machine.state
+        is_short = state.log.size_bytes < self.store.used_bytes and state.commit < state.log.base_index + MAX_POSTPONED
+        if is_short and now >= self._postponed_until:
+            dropped = range(state.log.base_index, state.dropped_by(state.commit))
+            timeout_s = state.settings.election_timeout_s[1]
+            if any(peer.match in dropped and peer.silent_s < timeout_s for peer in self.status().peers):
+                self._postponed_until = now + POSTPONE_S
+        return now < self._postponed_until
+
+    async def _spill(self) -> None:
+        state = self.machine.state
+        with suppress(JournalError):  # the values stay in memory
+            await self._contents.spill(state.log, min(self.store.applied, state.disk.stable))
+        self._is_storing = False
+
+    def _delete_unused(self) -> None:
+        self._tasks.spawn(self._contents.delete_unused(), "deleting large values")
+
     def _snapshot_if_cheap(self, now: float) -> None:
         min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_AN_ENTRY)
         reclaimable = self.machine.reclaimable_bytes(now, min_entries)
-        if reclaimable and self.store.value_bytes() <= MAX_WRITE_AMPLIFICATION * reclaimable:
+        is_cheap = reclaimable and self.store.used_bytes <= MAX_WRITE_AMPLIFICATION * reclaimable
+        if is_cheap and not self._is_postponed(now):
             self.store_snapshot()
 
     async def _store_snapshot(self) -> None:
@@ -405,29 +485,39 @@ class RaftReplica:
             self._is_storing = False
             return
         point = self.machine.snapshot_point()
-        snapshot = self.store.freeze()
+        self._saved_bytes = self.store.used_bytes
         # only a snapshot frees the room of deleted values
         needs_room = self._needs_room
         self._needs_room = False
         try:
-            await self._file.store_snapshot(point, snapshot)
+            await self._contents.save(self._file, point, self.store.freeze())
+            self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
-            logger.warning("could not write a Raft snapshot: %s", error)
+            # The traceback's frames have references, which would keep values on a full disk.
+            logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
             self._is_storing = False
             self._room_at = self._clock() + ROOM_S
+        if not self._is_closed:
+            self._delete_unused()
+            # Values that were deleted meanwhile must not wait for another write.
+            if self._saved_bytes - self.store.used_bytes > RECLAIMED_BYTES:
+                self._reclaim(self._clock())
 
     def _read_piece(self, effect: ReadPiece) -> None:
         self._tasks.spawn(self._send_piece(effect), "sending a Raft snapshot")
 
     async def _send_piece(self, effect: ReadPiece) -> None:
         read = await self._file.read_piece(effect)
-        if read is not None and not self._is_closed:
-            (data, is_last) = read
+        if read is None or effect.point != self.machine.state.snapshot:
+            return
+        data, is_last = read
+        encoded = await self._encode([self._contents.values.unpack(data)])
+        if encoded and not self._is_closed:
             asked = (effect.to, effect.point, effect.number)
-            self.perform(self.machine.piece_read(self._clock(), *asked, data, is_last=is_last))
+            self.perform(self.machine.piece_read(self._clock(), *asked, encoded[0], is_last=is_last))
 
     def stop(self) -> None:
         """Stop sending, answering and voting."""
@@ -680,7 +770,7 @@ class StrongServer:
             if results is None:
                 reply(self._not_leader(ticket))
             else:
-                reply(CommandResults(ticket, [encode_result(result) for result in results]))
+                self._reply_with(ticket, results, reply)
 
         self._open_replica.pending.propose(commands, settled)
 
@@ -690,11 +780,22 @@ class StrongServer:
         def readable(is_readable: bool) -> None:
             if is_readable:
                 store = self._open_replica.store
-                reply(CommandResults(message.ticket, [encode_result(store.read(each)) for each in reads]))
+                self._reply_with(message.ticket, [store.read(each) for each in reads], reply)
             else:
                 reply(self._not_leader(message.ticket))
 
         self._open_replica.pending.read(readable)
+
+    def _reply_with(self, ticket: int, results: Sequence[Result], reply: Reply) -> None:
+        try:
+            encoded = [encode_result(result) for result in results]
+        except TypeError:
+            # The results have references to values on the disk.
+            self._open_replica.encode_later(
+                results, lambda read: reply(CommandResults(ticket, read) if read else self._not_leader(ticket))
+            )
+        else:
+            reply(CommandResults(ticket, encoded))
 
     def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
         leases = self._leases

@@ -380,12 +380,12 @@ class ReplicaLifecycle:
             await self._close_file()
             file = await self._open()
             stored = file.take_stored()
-            await in_thread(replay, file.store, stored.first, stored.batches, stored.point.index)
+            await in_thread(replay, file.contents.store, stored.first, stored.batches, stored.point.index)
             end = stored.first + count_entries(stored.batches)  # beyond the log, so that the snapshot replaces it
             term = stored.batches[-1].term if stored.batches else stored.point.term
             await file.change_group(group_id)
             point = SnapshotPoint(end, term, *Configuration((self._own,)))
-            await file.store_snapshot(point, leaped(file.store.freeze(), now_ms))
+            await file.contents.save(file, point, leaped(file.contents.store.freeze(), now_ms))
         finally:
             await self._close_file()
         self._is_readmitted = False
@@ -514,6 +514,8 @@ class ReplicaLifecycle:
 
     def reconcile(self, now: float) -> None:
         """Call this about every 250 ms."""
+        if self.replica is not None and self.replica.damage:
+            self._mark_invalid(self.replica.damage)
         replica = self.replica
         if replica is not None and self._check is not None:
             self._continue_start_check(now, self._check, replica)

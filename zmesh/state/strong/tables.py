@@ -1,4 +1,4 @@
-"""The strong store's file: term and vote, Raft's log, and a snapshot (docs/design/11-state-files.md).
+"""The strong store's file: term and vote, Raft's log, a snapshot and large values (docs/design/11-state-files.md).
 
 Other nodes rely on everything in this file: on a vote, or on an entry that counted for a majority. So if any part is
 damaged, the whole file is marked as damaged. The node then serves and stores nothing, and does not vote until the
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeVar
@@ -22,12 +22,14 @@ from zmesh.base.sqlite.files import (
     JournalLoss,
     Schema,
     Unreadable,
+    is_of_contents,
     mark_damaged,
     read_marks,
     unmark,
 )
 from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Journal, Row
 from zmesh.errors import JournalError, check
+from zmesh.state.protocol.large_values import LargeValues
 
 T = TypeVar("T")
 
@@ -47,6 +49,7 @@ class RaftLog:
         self._chain = DependentWrites(journal)
         self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
         self.incoming = SnapshotTable(journal, self._submit, (3, 4))
+        self.values = ValueTable(journal)
         self._last_row: tuple[int, bytes, int] | None = None  # of the last write: position, head, the index after it
         self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
 
@@ -477,10 +480,22 @@ class SnapshotTable:
 
     def append(self, data: bytes, done: Done[None] | None = None) -> None:
         """Write the next piece."""
-        check(len(data) <= MAX_PIECE_BYTES, "a Raft snapshot chunk is larger than 1 MiB")
-        piece = self._pieces
-        self._pieces = self._pieces + 1
-        self._submit(partial(self._append, self._draft, piece, data), done)
+        self.extend([data], {}, done)
+
+    def extend(self, pieces: Sequence[bytes], values: Mapping[int, bytes], done: Done[None] | None = None) -> None:
+        """Write the next pieces, together with their new large values."""
+        check(max(map(len, pieces)) <= MAX_PIECE_BYTES, "a Raft snapshot chunk is larger than 1 MiB")
+        first = self._pieces
+        self._pieces += len(pieces)
+        self._submit(partial(self._extend, self._draft, dict(enumerate(pieces, first)), values), done)
+
+    def rewrite_now(self, piece: int, data: bytes, values: Mapping[int, bytes]) -> None:
+        """Replace a piece of the present snapshot with an equivalent one that refers to these values. Blocks."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            _insert(self._journal, {read_snapshot(connection)[0] << _PIECE_BITS | piece: data}, values, connection)
+
+        self._journal.run(write)
 
     def finish(self, last_index: int, last_term: int, configuration: bytes, done: Done[None] | None = None) -> None:
         """Make this the present snapshot, unless the present one is later.
@@ -508,11 +523,13 @@ class SnapshotTable:
             _delete_pieces(connection, number)
         draft.number = free[0]
 
-    def _append(self, draft: _Draft, piece: int, data: bytes, connection: sqlite3.Connection) -> None:
+    def _extend(
+        self, draft: _Draft, pieces: Mapping[int, bytes], values: Mapping[int, bytes], connection: sqlite3.Connection
+    ) -> None:
         check(draft.number, "a chunk was written to a Raft snapshot that was never started")
-        self._journal.claim(len(data), may_use_headroom=True)  # only a snapshot frees the room of deleted values
-        row = draft.number << _PIECE_BITS | piece
-        connection.execute("INSERT INTO pieces VALUES (?, ?, ?)", (row, data, _checksum(row, data)))
+        rows = {draft.number << _PIECE_BITS | piece: data for piece, data in pieces.items()}
+        # Only a snapshot frees the room of deleted values.
+        _insert(self._journal, rows, values, connection, may_use_headroom=True)
 
     def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
         number = draft.number
@@ -559,17 +576,20 @@ def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot |
 
 
 def read_pieces(connection: sqlite3.Connection) -> None:
-    """Check every piece of the present snapshot. Raises ``Unreadable``."""
+    """Check every piece of the present snapshot, and every large value. Raises ``Unreadable``."""
     number, snapshot = read_snapshot(connection)
     for piece in range(0 if snapshot is None else snapshot.pieces):
         _read_piece(connection, number << _PIECE_BITS | piece)
+    for value in _value_sizes(connection):
+        _read_piece(connection, _VALUES + value)
 
 
 def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
     for data, checksum in connection.execute("SELECT data, checksum FROM pieces WHERE row = ?", (row,)).fetchall():
         if isinstance(data, bytes) and _checksum(row, data) == checksum:
             return data
-    raise Unreadable(f"chunk {row & (1 << _PIECE_BITS) - 1} of the Raft snapshot is corrupt or missing")
+    name = f"large value {row - _VALUES}" if row > _VALUES else f"chunk {row & (1 << _PIECE_BITS) - 1}"
+    raise Unreadable(f"{name} of the Raft snapshot is corrupt or missing")
 
 
 def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:
@@ -584,5 +604,66 @@ def _checksum(row: int, data: bytes) -> int:
     return crc32(data, crc32(b"%d" % row))
 
 
+# -- large values ------------------------------------------------------------------------------------------------------
+#
+# They are rows of ``pieces`` too, above those of all snapshots, which share them. The first one raises the file's
+# version, so that a release that would take references for empty values refuses the file.
+
+_VALUES: Final = 1 << 32  # a value's row is this plus its number
+_VERSION_WITH_VALUES: Final = 2
+_INSERT_PIECES: Final = BulkStatement("INSERT OR REPLACE INTO pieces VALUES ", "(?, ?, ?)")
+_DELETE_VALUES: Final = BulkStatement("DELETE FROM pieces WHERE row IN (", "?", ")")
+
+
+class ValueTable:
+    """The large values, by number. Reading a damaged or missing one fails with ``Unreadable``."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+
+    def write(self, values: Mapping[int, bytes], done: Done[None]) -> None:
+        self._journal.submit(partial(_insert, self._journal, {}, values), done)
+
+    def read(self, numbers: Sequence[int], done: Done[dict[int, bytes]]) -> None:
+        self._journal.submit(partial(_read_values, numbers), done, is_atomic=True)
+
+    def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
+        self._journal.remove(_DELETE_VALUES.run, [(_VALUES + number,) for number in numbers], done)
+
+    def load_now(self) -> LargeValues:
+        """List the values, without reading them. Blocks."""
+        run = self._journal.run
+        return LargeValues(run(_value_sizes), lambda number: run(partial(_read_values, [number]))[number])
+
+
+def _insert(
+    journal: Journal,
+    pieces: Mapping[int, bytes],
+    values: Mapping[int, bytes],
+    connection: sqlite3.Connection,
+    *,
+    may_use_headroom: bool = False,
+) -> None:
+    rows = {**pieces, **{_VALUES + number: value for number, value in values.items()}}
+    journal.claim(sum(map(len, rows.values())), may_use_headroom=may_use_headroom)
+    _INSERT_PIECES.run(connection, [(row, data, _checksum(row, data)) for row, data in rows.items()])
+    if values:
+        connection.execute(f"PRAGMA user_version = {_VERSION_WITH_VALUES}")
+
+
+def _read_values(numbers: Sequence[int], connection: sqlite3.Connection) -> dict[int, bytes]:
+    try:
+        return {number: _read_piece(connection, _VALUES + number) for number in numbers}
+    except sqlite3.Error as error:
+        if is_of_contents(error):
+            raise Unreadable(f"SQLite reports corruption: {error}") from error
+        raise
+
+
+def _value_sizes(connection: sqlite3.Connection) -> dict[int, int]:
+    rows = connection.execute("SELECT row, length(data) FROM pieces WHERE row > ?", (_VALUES,))
+    return {row - _VALUES: size for row, size in rows}
+
+
 _TABLES: Final = (META_TABLE, *HARD_STATE_TABLES, ENTRIES_TABLE, *SNAPSHOT_TABLES, MARKS_TABLE)
-RAFT_FILE: Final = Schema("a replica of the Raft store", _TABLES, _check_log, parts=1)
+RAFT_FILE: Final = Schema("a replica of the Raft store", _TABLES, _check_log, parts=1, newest=_VERSION_WITH_VALUES)

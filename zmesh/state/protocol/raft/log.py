@@ -147,13 +147,18 @@ class RaftState:
             return
         self.snapshot = point
         self.disk.covered(point.index)
-        kept = self.settings.kept_entries if self.log.size_bytes <= self.settings.kept_bytes and not needs_room else 0
-        end = max(point.index - kept, self.log.base_index)
+        end = point.index if needs_room else self.dropped_by(point.index)
         if end > self.log.base_index:
             self.log.compact(end)
             self.effects.append(Compact(end))
         while len(self.configurations) > 1 and self.configurations[1][0] <= point.index:
             del self.configurations[0]
+
+    def dropped_by(self, index: int) -> int:
+        """The last entry that a snapshot at ``index`` drops. Later ones stay for followers that lag slightly."""
+        kept = range(index, max(index - self.settings.kept_entries, self.log.base_index), -1)
+        sizes = list(accumulate(len(self.log.payload(each)) for each in kept))
+        return index - bisect_right(sizes, self.settings.kept_bytes)
 
     def restore(self, point: SnapshotPoint) -> None:
         """Continue from the leader's snapshot, which has replaced everything on the disk."""
@@ -294,6 +299,15 @@ class Log:
             self._firsts[0] = index + 1
         self.base_index = index
         self.base_term = term or 0
+
+    def payload(self, index: int) -> bytes:
+        """The payload of an entry, or b"" if it was compacted."""
+        return self._payloads[index - self.base_index - 1] if index > self.base_index else b""
+
+    def replace(self, index: int, reference: bytes) -> None:
+        """Replace an applied and stored payload with an object of the same length, which the driver can send."""
+        if index > self.base_index:
+            self._payloads[index - self.base_index - 1] = reference
 
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not have it."""

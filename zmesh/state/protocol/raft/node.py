@@ -202,16 +202,17 @@ class Raft:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def is_snapshot_due(self, now: float, min_entries: int = 0) -> bool:
+    def is_snapshot_due(self, now: float, min_entries: int = 0, *, is_large: bool = False) -> bool:
         """Whether the log has grown enough for a snapshot. None is due while a peer is receiving the last one.
 
         A large state machine passes ``min_entries``, so that each entry's share of a snapshot stays small.
+        It passes ``is_large`` if a snapshot would free enough room by its own measure.
         """
         state = self.state
         role = self._role
         settings = state.settings
         waiting = state.commit - state.snapshot.index
-        is_large = state.log.size_bytes > settings.snapshot_bytes
+        is_large = is_large or state.log.size_bytes > settings.snapshot_bytes
         is_due = waiting >= max(settings.snapshot_entries, min_entries) or (waiting > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 

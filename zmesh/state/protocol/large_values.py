@@ -1,0 +1,192 @@
+"""References to the large values that a Raft replica keeps on its disk (docs/design/11-state-files.md).
+
+A new value stays in memory, like the log entry that wrote it. The next snapshot writes it to the disk once, and from
+then on the store and all later snapshots have only a ``ValueReference``. References never leave their replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import sha256
+from itertools import count
+from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
+
+import msgspec
+from msgspec.structs import asdict, astuple, replace
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.state.protocol.kv_codec import encode_piece
+from zmesh.state.protocol.kv_store import KIB, KeyValue, Piece, ReadResult, SessionAnswer, StoreSnapshot, TxnDone
+
+T = TypeVar("T")
+Values = dict[int, bytes]  # by number
+PieceBatch = tuple[list[bytes], Values]  # encoded pieces, and the values that must be stored with them
+
+MAX_INLINE_BYTES: Final = 4 * KIB  # larger values move to the disk; a reference takes a tenth of this in memory
+BATCH_BYTES: Final = 4 * KIB * KIB  # of values in one transaction, so that the log's writes never wait long
+BATCH_PIECE_BYTES: Final = 64 * KIB  # of pieces in one transaction: some milliseconds of the event loop
+
+
+class ValueReference:
+    """Stands in for the bytes of a value on the disk: it has their length, and compares as they do.
+
+    Only ``<`` and ``>`` read the disk, and block. The protocol allows them on values, but zmesh never sends them.
+    """
+
+    __slots__ = ("__weakref__", "_read", "digest", "number", "size")
+
+    def __init__(self, number: int, size: int, digest: bytes, read: Callable[[int], bytes]) -> None:
+        self.number = number
+        self.size = size
+        self.digest = digest
+        self._read = read
+
+    def __len__(self) -> int:
+        return self.size
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, bytes) and len(other) == self.size and sha256(other).digest() == self.digest
+
+    def __lt__(self, other: bytes) -> bool:
+        return self._read(self.number) < other
+
+    def __gt__(self, other: bytes) -> bool:
+        return self._read(self.number) > other
+
+
+def is_movable(value: bytes) -> bool:
+    """Whether this is a large value, and not a reference."""
+    return type(value) is bytes and len(value) > MAX_INLINE_BYTES
+
+
+class _StoredPiece(Piece, frozen=True):
+    """A piece on the disk. Its large values are empty, and each has (number, size, digest) under its position."""
+
+    references: dict[int, tuple[int, int, bytes]] = msgspec.field(default_factory=dict)
+
+
+_stored_decoder: Final = LateDecoder(_StoredPiece)
+
+
+class LargeValues:
+    """Numbers the values on one disk, and knows which of them are still needed.
+
+    A value is needed while its reference object exists: in a key, a session's answer, the log, a reply that is being
+    prepared, or a snapshot. So no holder has to release anything, and a crash leaves no count to repair.
+    """
+
+    def __init__(self, sizes: dict[int, int], read: Callable[[int], bytes]) -> None:
+        """``sizes`` has the length of each value on the disk, by number. ``read`` returns one value, and blocks."""
+        self._sizes = sizes
+        self._read = read
+        self._numbers = count(max(sizes, default=0) + 1)
+        self._references: WeakValueDictionary[int, ValueReference] = WeakValueDictionary()
+
+    def add(self, value: bytes, new_values: Values) -> Any:
+        """Return a reference for a large value, and add that to ``new_values``. Return any other value unchanged."""
+        if not is_movable(value):
+            return value
+        number = next(self._numbers)
+        new_values[number] = value
+        self._sizes[number] = len(value)
+        return self._reference(number, len(value), sha256(value).digest())
+
+    def _reference(self, number: int, size: int, digest: bytes) -> ValueReference:
+        if self._sizes.get(number) != size:
+            raise LookupError(f"large value {number} of the Raft snapshot is missing")
+        return self._references.setdefault(number, ValueReference(number, size, digest, self._read))
+
+    def unpack(self, data: bytes) -> Piece:
+        """Decode a piece from the disk. Raises ``LookupError`` if one of its values is not there."""
+        *fields, references = astuple(_stored_decoder.decode(data))
+
+        def restore(position: int, value: bytes) -> object:
+            return self._reference(*references[position]) if position in references else value
+
+        return _map_values(Piece(*fields), restore) if references else Piece(*fields)
+
+    def take_unused(self) -> Iterator[list[int]]:
+        """Forget the values that nothing refers to. Returns their numbers in batches, for the caller to delete."""
+        unused = {number: self._sizes.pop(number) for number in list(self._sizes) if number not in self._references}
+        return batched(unused, unused.__getitem__)
+
+
+class SnapshotPacker:
+    """Encodes the pieces of one snapshot for the disk. Its large values stay there as long as this object exists."""
+
+    def __init__(self, values: LargeValues) -> None:
+        self.size_bytes = 0  # without the large values
+        self.changed: list[Piece] = []  # the pieces of ``batches`` that have got new references
+        self._values = values
+        self._references: list[ValueReference] = []
+
+    def pack(self, piece: Piece) -> tuple[Piece, bytes, Values]:
+        """Return the piece with references, its encoding, and the values that are not on the disk yet."""
+        new_values: Values = {}
+        references = {}
+
+        def extract(position: int, value: object) -> object:
+            if not isinstance(value, ValueReference):
+                return value
+            self._references.append(value)
+            references[position] = value.number, value.size, value.digest
+            return b""
+
+        stored = piece
+        if piece.answers or max([len(item.value) for item in piece.items], default=0) > MAX_INLINE_BYTES:
+            piece = _map_values(piece, lambda _, value: self._values.add(value, new_values))
+            stored = _map_values(piece, extract)
+        data = encode_piece(_StoredPiece(**asdict(stored), references=references) if references else stored)
+        self.size_bytes += len(data)
+        return piece, data, new_values
+
+    def batches(self, snapshot: StoreSnapshot) -> Iterator[PieceBatch]:
+        """Pack a whole snapshot, with one batch for each transaction."""
+        pieces: list[bytes] = []
+        values: Values = {}
+        end = BATCH_PIECE_BYTES
+        for piece, data, new_values in map(self.pack, snapshot.pieces()):
+            pieces.append(data)
+            if new_values:
+                values |= new_values
+                self.changed.append(piece)
+            if piece.is_last or self.size_bytes >= end or sum(map(len, values.values())) >= BATCH_BYTES:
+                yield pieces, values
+                pieces = []
+                values = {}
+                end = self.size_bytes + BATCH_PIECE_BYTES
+
+
+def _map_values(piece: Piece, change: Callable[[int, bytes], object]) -> Piece:
+    """Replace each value with ``change(position, value)``: first those in the sessions' answers, then the keys'."""
+    positions = count()
+
+    def of_item(item: KeyValue) -> KeyValue:
+        value = change(next(positions), item.value)
+        return item if value is item.value else replace(item, value=value)
+
+    def of_read(read: int | ReadResult) -> int | ReadResult:
+        return read if isinstance(read, int) else ReadResult(tuple(map(of_item, read.items)), read.more)
+
+    def of_answer(answer: SessionAnswer) -> SessionAnswer:
+        if not isinstance(answer.result, TxnDone):
+            return answer
+        return replace(answer, result=replace(answer.result, answers=tuple(map(of_read, answer.result.answers))))
+
+    return replace(piece, answers=tuple(map(of_answer, piece.answers)), items=tuple(map(of_item, piece.items)))
+
+
+def batched(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Split items into lists of about ``BATCH_BYTES``."""
+    batch = []
+    size = 0
+    for item in items:
+        batch.append(item)
+        size += size_of(item)
+        if size >= BATCH_BYTES:
+            yield batch
+            batch = []
+            size = 0
+    if batch:
+        yield batch
