@@ -31,7 +31,7 @@ BATCH_PIECE_BYTES: Final = 64 * KIB  # of pieces in one transaction: some millis
 class ValueReference:
     """Stands in for the bytes of a value on the disk: it has their length, and compares as they do.
 
-    Only ``<`` and ``>`` read the disk, and block. The protocol allows them on values, but zmesh never sends them.
+    Only ``bytes()``, ``<`` and ``>`` read the disk, and block. zmesh's own transactions compare values for equality.
     """
 
     __slots__ = ("__weakref__", "_read", "digest", "number", "size")
@@ -45,14 +45,17 @@ class ValueReference:
     def __len__(self) -> int:
         return self.size
 
+    def __bytes__(self) -> bytes:
+        return self._read(self.number)
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, bytes) and len(other) == self.size and sha256(other).digest() == self.digest
 
     def __lt__(self, other: bytes) -> bool:
-        return self._read(self.number) < other
+        return bytes(self) < other
 
     def __gt__(self, other: bytes) -> bool:
-        return self._read(self.number) > other
+        return bytes(self) > other
 
 
 def is_movable(value: bytes) -> bool:

@@ -113,8 +113,8 @@ LOG_CHECK_S: Final = 30.0
 MIN_RECLAIMED_ENTRIES: Final = 500
 MAX_WRITE_AMPLIFICATION: Final = 4  # bytes of values in such a snapshot, for each byte of the log that it drops
 # Of the log and of deleted values, which a snapshot frees if it is smaller than that. This bounds a replica's memory.
-RECLAIMED_BYTES: Final = 40 * 1024 * 1024
-SPILL_BYTES: Final = 16 * 1024 * 1024  # of further entries, while that snapshot waits for a follower
+RECLAIMED_BYTES: Final = 24 * 1024 * 1024
+SPILL_BYTES: Final = 8 * 1024 * 1024  # of further entries, while that snapshot waits for a follower
 POSTPONE_S: Final = 0.2  # until the leader checks again whether that follower has caught up
 MAX_POSTPONED: Final = 50_000  # entries; small ones stay in memory, and the follower's disk may be full
 ELECTION: Final = (VoteRequest, VoteAnswer)

@@ -146,7 +146,7 @@ class VoterPlan(NamedTuple):
             for key, value in values.items()
             if key.startswith(CHOICE_PREFIX)
         }
-        return cls(tuple(values.get(PAST_VOTERS_KEY, b"").decode(errors="replace").split()), choices)
+        return cls(tuple(bytes(values.get(PAST_VOTERS_KEY, b"")).decode(errors="replace").split()), choices)
 
     def is_added(self, name: str) -> bool:
         return self.choices.get(name, False)

@@ -406,7 +406,7 @@ class RaftSettings(Struct, frozen=True):
     snapshot_entries: int = 10_000  # applied since the last snapshot, before the next one
     snapshot_bytes: int = 64 * KIB * KIB
     kept_entries: int = 2_000  # before a snapshot, for followers that are slightly behind
-    kept_bytes: int = 16 * KIB * KIB
+    kept_bytes: int = 8 * KIB * KIB
     behind_entries: int = 1_000  # a learner that lacks more cannot become a voter
 
 
