@@ -6,14 +6,16 @@ import sys
 
 import pytest
 
-from tests.released.test_replicas import HEAD
 from tests.state.test_values_on_disk import on_disk, opened, sql
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import Mesh, in_loop
 
 WRITER = """
+import asyncio, pathlib, sys, zmesh
+
 async def main():
-    async with network("a") as node:
+    config = zmesh.NetworkConfig(home=pathlib.Path(sys.argv[1]), node_id="a", listen="tcp://127.0.0.1:0", mdns=False)
+    async with zmesh.AgentNetwork(config) as node:
         for key in "xy":
             await node.state.strong(key, timeout_s=60).put(key.encode() * 300_000)
         await node.state.strong_snapshot(timeout_s=60)
@@ -22,7 +24,7 @@ async def main():
 asyncio.run(main())
 """
 PIECES = "SELECT data FROM pieces WHERE row < 1 << 32"
-OPENER = "import sys, zmesh; zmesh.back_up_strong_state(sys.argv[1], sys.argv[1] + '.copy')"
+OPENER = "import pathlib, sys, zmesh; zmesh.back_up_strong_state(*map(pathlib.Path, sys.argv[1:]))"
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +39,7 @@ async def test_the_snapshot_of_a_release_is_converted_and_is_sent_as_the_release
         command = [sys.executable, "-c", *arguments]
         return await asyncio.to_thread(subprocess.run, command, cwd=source, capture_output=True, text=True)
 
-    written = await run_release(HEAD.replace("patient", "wan") + WRITER, tmp_path / "home", "default")
+    written = await run_release(WRITER, tmp_path / "home")
     assert written.returncode == 0, written.stderr
     original = sql(path, PIECES)
     async with opened(path) as file:
@@ -46,7 +48,7 @@ async def test_the_snapshot_of_a_release_is_converted_and_is_sent_as_the_release
     assert sum(map(len, converted)) < 1000
     async with opened(path) as file:
         assert await file.contents.encode([file.contents.values.unpack(data) for data in converted]) == original
-    assert "was written by a newer version of zmesh" in (await run_release(OPENER, path)).stderr
+    assert "upgrade zmesh" in (await run_release(OPENER, path, tmp_path / "copy")).stderr
     async with Mesh(tmp_path / "home") as mesh:
         node = await mesh.node("a")
         assert await node.state.strong_items() == {key: key.encode() * 300_000 for key in "xyz"}

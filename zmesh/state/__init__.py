@@ -14,6 +14,7 @@ docs/design/10-shared-state.md the design.
 - ``budget``: how full the Raft store or etcd is, and when new work is refused
 - ``channel``: messages between the stores of different nodes
 - ``flow_control``: limits the large values in flight between the Raft store and its clients
+- ``value_references``: references to the values that a Raft replica keeps on its disk
 - ``storage``: what the stores need from a node's home directory
 - ``lazy_start``: loads the stores on first use, so that short programs start quickly
 - ``backup``: backup and restore of the stores' files

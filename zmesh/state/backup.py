@@ -42,11 +42,11 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
-from zmesh.state.protocol.large_values import SnapshotPacker
 from zmesh.state.protocol.raft import Configuration, EntryKind
 from zmesh.state.protocol.recovery import leaped, replay
 from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
+from zmesh.state.value_references import SnapshotPacker
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
 _KINDS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)

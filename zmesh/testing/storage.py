@@ -22,7 +22,6 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy_codec import encode_context
 from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
 from zmesh.state.protocol.kv_store import KeyValueStore
-from zmesh.state.protocol.large_values import LargeValues, PieceBatch, Values
 from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
@@ -38,6 +37,7 @@ from zmesh.state.protocol.raft import (
     numbered,
 )
 from zmesh.state.strong.disk import DiskBackedStore, LockHolder, OnWritten
+from zmesh.state.value_references import PieceBatch, ValueIndex, Values
 from zmesh.state.weak.disk import ID_CHARS, changes_of, restore
 from zmesh.state.weak.rollback_detection import OnDone
 from zmesh.testing.world import Host
@@ -218,15 +218,15 @@ class SimulatedMemberDisk:
         self._entries: dict[int, tuple[int, int, bytes]] = {}
         self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
         self._incoming: list[bytes] = []
-        self._values: Values = {}
+        self.values: Values = {}
         self._log = CommitLog(host, NAME, owner)
         for record in self._log.records:
             self._apply(record)
         self._load()
 
     def _load(self) -> None:
-        sizes = {number: len(value) for number, value in self._values.items()}
-        self.contents = DiskBackedStore(self, LargeValues(sizes, self._values.__getitem__))
+        sizes = {number: len(value) for number, value in self.values.items()}
+        self.contents = DiskBackedStore(self, ValueIndex(sizes, self.values.__getitem__))
         self.contents.load(self._snapshot[1])
 
     def take_stored(self) -> StoredState:
@@ -304,7 +304,7 @@ class SimulatedMemberDisk:
         self._write(["values", values, []], lambda error: self._call(done, None, error))
 
     def read(self, numbers: Sequence[int], done: Done[Values]) -> None:
-        asyncio.get_running_loop().call_later(READ_S, done, {each: self._values[each] for each in numbers}, None)
+        asyncio.get_running_loop().call_later(READ_S, done, {each: self.values[each] for each in numbers}, None)
 
     def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
         self._write(["values", {}, numbers], lambda error: self._call(done, len(numbers), error))
@@ -356,12 +356,12 @@ class SimulatedMemberDisk:
         self._entries = {at: entry for at, entry in self._entries.items() if at > last}
 
     def _change_values(self, written: Values, deleted: list[int]) -> None:
-        self._values |= written
+        self.values |= written
         for number in deleted:
-            self._values.pop(number, None)
+            self.values.pop(number, None)
 
     def _keep_piece(self, number: int, data: bytes, values: Values) -> None:
-        self._values |= values
+        self.values |= values
         if number == 0:
             self._incoming = []
         self._incoming.append(data)

@@ -2,14 +2,15 @@
 
 import asyncio
 import random
+import tracemalloc
 
 import pytest
 
 from tests.state.test_strong_full_disk import three_voters
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.state.protocol.large_values import is_movable
 from zmesh.state.strong.replica import RECLAIMED_BYTES, SPILL_BYTES
+from zmesh.state.value_references import is_movable
 from zmesh.testing import Rule
 
 pytestmark = pytest.mark.computes
@@ -21,7 +22,7 @@ def replica_of(node):
 
 
 def stored_values(node):
-    return len(replica_of(node)._file._values)
+    return len(replica_of(node).contents.disk.values)
 
 
 def put(node, key, value):
@@ -53,6 +54,23 @@ async def test_power_failures_during_snapshots_lose_no_value_and_leave_no_orphan
         assert await items_on(node) == expected
         await node.call(replica_of(node).store_snapshot)
         await mesh.until(lambda node=node: stored_values(node) == 6, 1.0)
+
+
+@directed
+async def test_a_burst_of_reads_does_not_load_all_its_values_at_once(mesh):
+    node = await mesh.node("a", voter=True)
+    await put(node, "key", bytes(SIZE))
+    await node.call(node.network.state.strong_snapshot)
+
+    async def read():
+        assert len(await node.network.state.strong("key").get()) == SIZE
+
+    tracemalloc.start()
+    try:
+        await node.call(lambda: asyncio.gather(*(read() for _ in range(100))))
+        assert tracemalloc.get_traced_memory()[1] < 40 * SIZE
+    finally:
+        tracemalloc.stop()
 
 
 @directed

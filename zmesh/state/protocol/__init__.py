@@ -17,6 +17,5 @@ For the strong store:
 - ``kv_store``: the key-value store that the log's commands build, with leases and watches
 - ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
 - ``chunks``: the keys and the reference of a value that is stored in chunks
-- ``large_values``: references to the values that a replica keeps on its disk
 - ``recovery``: the ids of recovered groups, and the state that such a group starts with
 """

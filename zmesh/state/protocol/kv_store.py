@@ -220,7 +220,7 @@ class KeyValueStore:
 
     Only ``apply`` changes the state. Reads are possible at any time. A revision is the number of a transaction that
     changed something; revisions have no gaps. In place of a large value, a key or a result may have a
-    ``ValueReference`` (large_values.py). Events always have the value itself.
+    ``ValueReference`` (state/value_references.py). Events always have the value itself.
     """
 
     __slots__ = ("_items", "_leases", "applied", "last_lease")

@@ -26,15 +26,6 @@ from zmesh.security.crypto.keys import FileLock, explained, is_there, read_priva
 from zmesh.security.keystore import NodeStore, StateFiles
 from zmesh.state.protocol.kv_codec import decode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
-from zmesh.state.protocol.large_values import (
-    LargeValues,
-    PieceBatch,
-    SnapshotPacker,
-    ValueReference,
-    Values,
-    batched,
-    is_movable,
-)
 from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
@@ -50,6 +41,15 @@ from zmesh.state.protocol.raft import (
 )
 from zmesh.state.protocol.raft.log import Log
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
+from zmesh.state.value_references import (
+    PieceBatch,
+    SnapshotPacker,
+    ValueIndex,
+    Values,
+    batched,
+    is_movable,
+    references_in,
+)
 
 OnWritten = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
 
@@ -119,11 +119,11 @@ class DiskBackedStore:
     The store gets a reference only after its value was committed. Unless noted, the coroutines raise ``JournalError``.
     """
 
-    def __init__(self, disk: ValueDisk, values: LargeValues) -> None:
+    def __init__(self, disk: ValueDisk, values: ValueIndex) -> None:
         self.store = KeyValueStore()
         self.values = values
         self.snapshot = SnapshotPacker(values)  # of the snapshot on the disk, which needs its values after a crash
-        self._disk = disk
+        self.disk = disk
         self._incoming: tuple[int, SnapshotLoader, SnapshotPacker] | None = None  # with the snapshot's last index
 
     def load(self, pieces: Iterable[bytes], rewrite: Callable[[int, bytes, Values], None] | None = None) -> None:
@@ -163,12 +163,12 @@ class DiskBackedStore:
         for indexes in batched(large, lambda index: len(log.payload(index))):
             values: Values = {}
             references = {index: self.values.add(log.payload(index), values) for index in indexes}
-            await wait_for_callback(partial(self._disk.write, values))
+            await wait_for_callback(partial(self.disk.write, values))
             for index, reference in references.items():
                 log.replace(index, reference)
         packer = SnapshotPacker(self.values)
         for _, values in packer.batches(self.store.freeze()) if large else ():
-            await wait_for_callback(partial(self._disk.write, values))
+            await wait_for_callback(partial(self.disk.write, values))
             self._adopt(packer)
 
     def receive(self, effect: StorePiece) -> tuple[bytes, Values]:
@@ -189,19 +189,17 @@ class DiskBackedStore:
 
     async def encode(self, messages: Sequence[object]) -> list[bytes]:
         """Encode messages for another node, with values in place of references. Also raises ``Unreadable``."""
-        references: list[ValueReference] = []
-        msgspec.msgpack.encode(messages, enc_hook=references.append)
-        sizes = {each.number: each.size for each in references}
+        sizes = {each.number: each.size for each in references_in(messages)}
         values: Values = {}
         for numbers in batched(sizes, sizes.__getitem__):
-            values.update(await wait_for_callback(partial(self._disk.read, numbers)))
+            values.update(await wait_for_callback(partial(self.disk.read, numbers)))
         return [msgspec.msgpack.encode(message, enc_hook=lambda each: values[each.number]) for message in messages]
 
     async def delete_unused(self) -> None:
         """Delete the values that nothing refers to. If the disk fails, they stay until the next start."""
         for numbers in self.values.take_unused():
             with suppress(JournalError):
-                await wait_for_callback(partial(self._disk.delete, numbers))
+                await wait_for_callback(partial(self.disk.delete, numbers))
 
 
 class LockHolder(NamedTuple):

@@ -18,12 +18,16 @@ from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
 
+from msgspec import Raw
+
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import Unreadable
 from zmesh.errors import JournalError, ProtocolViolation
 from zmesh.state.flow_control import LARGE_BYTES, WINDOW_BYTES, Reply
 from zmesh.state.protocol.kv_codec import (
+    DEFERRED,
+    MAY_DEFER,
     CancelWatch,
     CommandResults,
     DescribeGroup,
@@ -98,6 +102,7 @@ from zmesh.state.protocol.raft import (
 from zmesh.state.protocol.recovery import replay
 from zmesh.state.strong.disk import ReplicaDisk
 from zmesh.state.strong.voters import VOTERS_PREFIX
+from zmesh.state.value_references import references_in
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -166,7 +171,7 @@ class RaftReplica:
         """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
         self.store = file.contents.store
         self.damage = ""  # what a read has found wrong with the disk
-        self._contents = file.contents
+        self.contents = file.contents
         self._loop = loop
         self._clock = clock
         self._file = file
@@ -324,19 +329,19 @@ class RaftReplica:
     async def _encode(self, messages: Sequence[object]) -> list[bytes]:
         """Encode messages with their large values. Returns none if those cannot be read."""
         try:
-            return await self._contents.encode(messages)
+            return await self.contents.encode(messages)
         except Unreadable as error:
             self.damage = str(error)
         except JournalError as error:
             logger.warning("cannot read a value of the Raft store: %s", error)
         return []
 
-    def encode_later(self, results: Sequence[Result], done: Callable[[list[bytes]], None]) -> None:
+    def encode_later(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
         """Call ``done`` with the encoded results once their large values are read, or with none if that fails."""
         task = self._tasks.spawn(self._encode_for(results, done), "reading large values")
         task.add_done_callback(lambda _: done([]) if task.cancelled() else None)
 
-    async def _encode_for(self, results: Sequence[Result], done: Callable[[list[bytes]], None]) -> None:
+    async def _encode_for(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
         done(await self._encode(results))
 
     def _persist(self, effect: Persist) -> None:
@@ -346,7 +351,7 @@ class RaftReplica:
         self._file.persist(effect, may_use_headroom=is_repeated)
 
     def _store_piece(self, effect: StorePiece) -> None:
-        self._file.store_piece(effect, *self._contents.receive(effect))
+        self._file.store_piece(effect, *self.contents.receive(effect))
         self._pieces = effect.number + 1
         if effect.number == 0:
             self._delete_unused()
@@ -356,8 +361,8 @@ class RaftReplica:
 
     def _restore(self, _effect: Restore) -> None:
         self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
-        self._contents.restore()
-        self.store = self._contents.store
+        self.contents.restore()
+        self.store = self.contents.store
         self._saved_bytes = self.store.used_bytes
         self._delete_unused()
         self._server.restored()
@@ -441,7 +446,7 @@ class RaftReplica:
             return
         log_bytes = self.machine.state.log.size_bytes
         deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
-        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self._contents.snapshot.size_bytes)
+        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot.size_bytes)
         is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY, is_large=is_large)
         if (is_due and not self._is_postponed(now)) or (self._needs_room and now >= self._room_at):
             self.store_snapshot()
@@ -467,11 +472,11 @@ class RaftReplica:
     async def _spill(self) -> None:
         state = self.machine.state
         with suppress(JournalError):  # the values stay in memory
-            await self._contents.spill(state.log, min(self.store.applied, state.disk.stable))
+            await self.contents.spill(state.log, min(self.store.applied, state.disk.stable))
         self._is_storing = False
 
     def _delete_unused(self) -> None:
-        self._tasks.spawn(self._contents.delete_unused(), "deleting large values")
+        self._tasks.spawn(self.contents.delete_unused(), "deleting large values")
 
     def _snapshot_if_cheap(self, now: float) -> None:
         min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_AN_ENTRY)
@@ -490,7 +495,7 @@ class RaftReplica:
         needs_room = self._needs_room
         self._needs_room = False
         try:
-            await self._contents.save(self._file, point, self.store.freeze())
+            await self.contents.save(self._file, point, self.store.freeze())
             self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
@@ -514,7 +519,7 @@ class RaftReplica:
         if read is None or effect.point != self.machine.state.snapshot:
             return
         data, is_last = read
-        encoded = await self._encode([self._contents.values.unpack(data)])
+        encoded = await self._encode([self.contents.values.unpack(data)])
         if encoded and not self._is_closed:
             asked = (effect.to, effect.point, effect.number)
             self.perform(self.machine.piece_read(self._clock(), *asked, encoded[0], is_last=is_last))
@@ -763,16 +768,14 @@ class StrongServer:
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
         for command in message.commands:
             decode_request(command)  # every member must be able to decode the log
-        self._propose(message.ticket, message.commands, reply)
 
-    def _propose(self, ticket: int, commands: list[bytes], reply: Reply) -> None:
         def settled(results: list[Result] | None) -> None:
             if results is None:
-                reply(self._not_leader(ticket))
+                reply(self._not_leader(message.ticket))
             else:
-                self._reply_with(ticket, results, reply)
+                self._reply_with(message, results, reply)
 
-        self._open_replica.pending.propose(commands, settled)
+        self._open_replica.pending.propose(message.commands, settled)
 
     def _ask(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
         reads = [_reads_of(data) for data in message.reads]
@@ -780,19 +783,21 @@ class StrongServer:
         def readable(is_readable: bool) -> None:
             if is_readable:
                 store = self._open_replica.store
-                self._reply_with(message.ticket, [store.read(each) for each in reads], reply)
+                self._reply_with(message, [store.read(each) for each in reads], reply)
             else:
                 reply(self._not_leader(message.ticket))
 
         self._open_replica.pending.read(readable)
 
-    def _reply_with(self, ticket: int, results: Sequence[Result], reply: Reply) -> None:
+    def _reply_with(self, request: SubmitCommands | SubmitReads, results: Sequence[Result], reply: Reply) -> None:
+        ticket = request.ticket
         try:
             encoded = [encode_result(result) for result in results]
         except TypeError:
             # The results have references to values on the disk.
             self._open_replica.encode_later(
-                results, lambda read: reply(CommandResults(ticket, read) if read else self._not_leader(ticket))
+                _within_window(results) if request.flow == MAY_DEFER else results,
+                lambda read: reply(CommandResults(ticket, read) if read else self._not_leader(ticket)),
             )
         else:
             reply(CommandResults(ticket, encoded))
@@ -971,6 +976,17 @@ class StrongServer:
         DescribeGroup: _describe,
         ManageGroup: _manage,
     }
+
+
+def _within_window(results: Sequence[Result]) -> list[object]:
+    """Defer the results beyond one window before their values are read, so that a burst cannot fill the memory."""
+    kept: list[object] = []
+    room = WINDOW_BYTES
+    for result in results:
+        size = sum(map(len, references_in(result)))
+        kept.append(Raw(b"%s%d" % (DEFERRED, size)) if size and room <= 0 else result)
+        room -= size
+    return kept
 
 
 def _reads_of(data: bytes) -> tuple[Read, ...]:

@@ -29,7 +29,7 @@ from zmesh.base.sqlite.files import (
 )
 from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Journal, Row
 from zmesh.errors import JournalError, check
-from zmesh.state.protocol.large_values import LargeValues
+from zmesh.state.value_references import ValueIndex
 
 T = TypeVar("T")
 
@@ -630,10 +630,10 @@ class ValueTable:
     def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
         self._journal.remove(_DELETE_VALUES.run, [(_VALUES + number,) for number in numbers], done)
 
-    def load_now(self) -> LargeValues:
+    def load_now(self) -> ValueIndex:
         """List the values, without reading them. Blocks."""
         run = self._journal.run
-        return LargeValues(run(_value_sizes), lambda number: run(partial(_read_values, [number]))[number])
+        return ValueIndex(run(_value_sizes), lambda number: run(partial(_read_values, [number]))[number])
 
 
 def _insert(

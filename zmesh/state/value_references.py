@@ -63,6 +63,12 @@ def is_movable(value: bytes) -> bool:
     return type(value) is bytes and len(value) > MAX_INLINE_BYTES
 
 
+def references_in(message: object) -> list[ValueReference]:
+    found: list[ValueReference] = []
+    msgspec.msgpack.encode(message, enc_hook=found.append)
+    return found
+
+
 class _StoredPiece(Piece, frozen=True):
     """A piece on the disk. Its large values are empty, and each has (number, size, digest) under its position."""
 
@@ -72,7 +78,7 @@ class _StoredPiece(Piece, frozen=True):
 _stored_decoder: Final = LateDecoder(_StoredPiece)
 
 
-class LargeValues:
+class ValueIndex:
     """Numbers the values on one disk, and knows which of them are still needed.
 
     A value is needed while its reference object exists: in a key, a session's answer, the log, a reply that is being
@@ -118,7 +124,7 @@ class LargeValues:
 class SnapshotPacker:
     """Encodes the pieces of one snapshot for the disk. Its large values stay there as long as this object exists."""
 
-    def __init__(self, values: LargeValues) -> None:
+    def __init__(self, values: ValueIndex) -> None:
         self.size_bytes = 0  # without the large values
         self.changed: list[Piece] = []  # the pieces of ``batches`` that have got new references
         self._values = values
