@@ -36,6 +36,7 @@ class Service(enum.IntEnum):
     RAFT = 2
     STRONG = 3  # commands to the strong store, and their results
     MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
+    JOBS = 5  # between the workers of a durable function and their dispatcher
 
 
 class _StateQueue:

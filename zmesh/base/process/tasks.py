@@ -32,6 +32,18 @@ async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def race(*works: Awaitable[object]) -> None:
+    """Run several awaitables until the first one ends, and cancel the others. Raises what the first one raises."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            if task.done():
+                task.result()
+    finally:
+        await cancel_and_wait(tasks)
+
+
 class Tasks:
     """The background tasks of one part of a node. Used on the loop's thread.
 

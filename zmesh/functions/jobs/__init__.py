@@ -21,6 +21,7 @@ The caller's side:
 The worker's side:
 
 - ``settings``: the schedule and the limits of a function.
+- ``dispatch``: watches the queue on one worker, and offers its jobs to all.
 - ``workers``: claims jobs, and hands them over when the node is drained.
 - ``execution``: one attempt to run a job, from its claim to its outcome.
 - ``replay``: the parts of an attempt: its history, its steps and waits, and their replay.

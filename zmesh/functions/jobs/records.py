@@ -219,9 +219,11 @@ class JobKeys:
         root = f"{JOBS}{function}/"
         self.root = root
         self.directory_entry = DIRECTORY + function
-        self.live = f"{root}live/"  # what workers watch: the following keys, up to ``status``
+        self.live = f"{root}live/"  # what the dispatcher watches: the following keys, up to ``status``
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
         self.worker = f"{self.live}worker/"  # by name, under its lease: see ``write_worker``
+        self.dispatcher = f"{self.live}worker-dispatcher/"  # by ``JobSettings.fingerprint``: the name of a worker
+        self.registrations = f"{self.live}worker"  # the common prefix of those two, which every worker watches
         self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
         self.interval = f"{self.live}interval"  # how long healthy jobs have gone without showing progress
         self.schedule = f"{self.live}schedule"  # a ``ScheduleState``

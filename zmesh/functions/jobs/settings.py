@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import re
 from collections.abc import Mapping
@@ -73,6 +74,13 @@ class JobSettings(NamedTuple):
     rate_limit: StartRate | None = None
     key_limit: KeyLimit | None = None
     time_limit_s: float | None = None
+
+    @property
+    def fingerprint(self) -> str:
+        """A hash of the settings that a dispatcher applies. Workers share a dispatcher only if they agree on them."""
+        schedule = None if self.cron is None else (self.cron.expression, self.cron.timezone)
+        settings = json.dumps([schedule, self.rate_limit, self.key_limit])
+        return hashlib.blake2b(settings.encode(), digest_size=8).hexdigest()
 
 
 def checked_settings(options: FunctionOptions, signature: Signature) -> JobSettings:

@@ -40,7 +40,7 @@ class Slots:
     def __init__(self, limit: int, clock: Callable[[], float]) -> None:
         self._limit = limit
         self._clock = clock
-        self._free = limit
+        self.free = limit
         self._numbers = count()
         self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
         self._cancelled = 0  # since the heap was last cleaned
@@ -54,8 +54,7 @@ class Slots:
 
     async def take(self, priority: MessagePriority = MessagePriority.NORMAL) -> None:
         """``enter``, for work that has no grant, such as a job."""
-        if self._free:
-            self._free -= 1
+        if self.try_take():
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heappush(self._calls, ((-int(priority), next(self._numbers)), future))
@@ -68,8 +67,15 @@ class Slots:
                 self.leave()
             raise
 
+    def try_take(self) -> bool:
+        """Take a slot if one is free."""
+        if not self.free:
+            return False
+        self.free -= 1
+        return True
+
     def leave(self) -> None:
-        self._free += 1
+        self.free += 1
         self._hand_out()
 
     def forgo(self, message: ReceivedMessage) -> None:
@@ -82,7 +88,7 @@ class Slots:
         caller = outbox.origin.node_id, control.from_agent
         for _ in range(min(control.unused, self._limit)):
             if self._claim(caller):
-                self._free += 1
+                self.free += 1
         known = self._wants.pop(caller, None)
         if control.slots and len(self._wants) < MAX_CALLERS:
             number = next(self._numbers) if known is None else known.rank[1]
@@ -93,7 +99,7 @@ class Slots:
     def expire(self, now: float) -> float:
         """Free the slots whose calls have not come: their callers must ask again. Returns when the next is due."""
         for caller in [caller for caller, reserved in self._reserved.items() if reserved[0] <= now]:
-            self._free += len(self._reserved.pop(caller))
+            self.free += len(self._reserved.pop(caller))
             self._wants.pop(caller, None)
             self._hand_out()
         return min((reserved[0] for reserved in self._reserved.values()), default=inf)
@@ -121,14 +127,14 @@ class Slots:
 
     def _hand_out(self) -> None:
         """Give the free slots to local calls and remote callers, in the order of their ranks."""
-        while self._free and (self._calls or self._wants):
+        while self.free and (self._calls or self._wants):
             caller = min(self._wants, key=lambda caller: self._wants[caller].rank, default=None)
             if caller is not None and not (self._calls and self._calls[0][0] < self._wants[caller].rank):
                 self._reserve_for(caller)
             else:
                 _, future = heappop(self._calls)
                 if not future.done():
-                    self._free -= 1
+                    self.free -= 1
                     future.set_result(None)
 
     def _reserve_for(self, caller: Caller) -> None:
@@ -138,7 +144,7 @@ class Slots:
             return
         if slots > 1:
             self._wants[caller] = _Want((rank[0], next(self._numbers)), slots - 1, outbox, grant)
-        self._free -= 1
+        self.free -= 1
         self._reserved.setdefault(caller, deque()).append(self._clock() + RESERVATION_S)
         outbox.send_control(grant)
 

@@ -11,11 +11,14 @@ from msgspec.structs import replace
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition
+from zmesh.functions.jobs.dispatch.key_limiter import concurrency_key_of
+from zmesh.functions.jobs.dispatch.messages import Offer
 from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, ReadResult, Txn, TxnDone
+from zmesh.state.strong.access_check import JOB_ARGUMENTS
 
 POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
 MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
@@ -23,7 +26,7 @@ SLOW_CLAIM_S: Final = 0.5  # during a longer claim, the other workers may have p
 
 
 class ClaimRequest:
-    """A worker's request to claim one job, which it has seen to be free.
+    """A worker's request to claim one job, which the dispatcher has offered.
 
     One transaction checks that the job is unchanged, assigns it to the worker, acquires the function's limits, and
     reads the job's data. The request begins with a concurrency slot, which passes to the ``Execution`` if it succeeds.
@@ -32,42 +35,46 @@ class ClaimRequest:
     def __init__(
         self,
         context: WorkerContext,
-        job_id: str,
-        entry: KeyValue,
+        offer: Offer,
+        record: JobRecord,
+        limits: Txn,
         worker: str,
         lease: int,
         workers: Container[str],
         isolation: asyncio.Lock,
     ) -> None:
         """``worker`` is registered under ``lease``, among ``workers``. A poison candidate must hold ``isolation``."""
-        record = read_record(entry.value)
-        if record is None:
-            raise LookupError(entry.key)  # unreachable: only valid records are queued
-        self.entry = entry  # the job's open key: as it was queued, and then as it was claimed
+        # This is the job's open key: as it was offered, and then as it was claimed.
+        self.entry = KeyValue(context.store.keys.open + offer.job_id, offer.record, 0, offer.revision, 1, 0)
+        self.may_be_written = False  # the store has the claim, or a try has had no clear outcome
         self.has_slot = True  # meaningless once an execution owns the slot
-        self.is_held_elsewhere = False  # the job or a limit was not as free as the watch had shown
+        self.is_held_elsewhere = False  # the job or a limit was not as free as the dispatcher had seen
         self._context = context
         self._store = context.store
         self._strong = context.store.strong
         self._keys = context.store.keys
         self._loop = asyncio.get_running_loop()
-        self._job_id = job_id
+        self._job_id = offer.job_id
         self._queued = record
         self._worker = worker
         self._lease = lease
         self._workers = workers
         self._isolation = isolation
         self._isolation_timer: asyncio.TimerHandle | None = None  # while this job holds the lock
-        self._limits: list[Txn] = []
-        self._concurrency_key = ""
+        self._limits = limits
+        self._concurrency_key = offer.concurrency_key
         self._attempt_writes: tuple[Put, ...] = ()  # of the attempt before, if that was lost or cancelled
         self._confirmed_at = 0.0  # when the worker sent the last request that has shown it to be registered
         self._data: ReadResult | None = None  # as much as the transaction has returned
 
-    def add_limit(self, limit: Txn, concurrency_key: str = "") -> None:
-        """Add the conditions and writes of a limit to the transaction."""
-        self._limits.append(limit)
-        self._concurrency_key = concurrency_key or self._concurrency_key
+    async def missing_key(self) -> str:
+        """The job's concurrency key, if the dispatcher's code cannot decode the arguments, but this worker's can."""
+        limit = self._context.settings.key_limit
+        if limit is None or self._concurrency_key:
+            return ""
+        key = self._keys.data(self._queued) + JOB_ARGUMENTS
+        stored = await retry_until_available(self._strong.value, key, STORE_TIMEOUT_S)
+        return concurrency_key_of(self._context.server.signature, limit, stored)
 
     async def write(self) -> JobRecord | None:
         """Returns the job's new record, or None if this worker must not run it. Raises the store's errors."""
@@ -94,25 +101,27 @@ class ClaimRequest:
         stored = item_at(done, 0)
         if stored is not None and stored.value == claimed:  # an earlier try has succeeded without a reply
             self.entry = stored
+            self.may_be_written = True
             return record
         self.is_held_elsewhere = stored is not None and stored.mod_revision == entry.mod_revision
         return None
 
     async def _transact(self, writes: Sequence[Put]) -> TxnDone:
-        conditions = [unchanged(self.entry.key, self.entry.mod_revision)]
+        conditions = [unchanged(self.entry.key, self.entry.mod_revision), *self._limits.compares]
         if self._queued.worker not in ("", self._worker):
             conditions.append(absent(self._keys.worker + self._queued.worker))
         operations: list[Operation] = [*self._attempt_writes, Range(self._keys.data(self._queued)), *writes]
-        for limit in self._limits:
-            conditions += limit.compares
-            operations += limit.then
+        operations += self._limits.then
         txn = Txn(tuple(conditions), tuple(operations), (Get(self.entry.key),))
         write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         self._confirmed_at = self._loop.time()
+        self.may_be_written = True
         try:
-            return await write()
+            done = await write()
         except MinorityPartition as error:
             return await self._context.stalled_writes.retry_write(self._store.function, self._job_id, error, write)
+        self.may_be_written = done.succeeded
+        return done
 
     async def _claimed_record(self) -> JobRecord:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
@@ -175,7 +184,7 @@ class ClaimRequest:
     async def holds_limits(self) -> bool:
         """Whether the worker is still registered as it was for the claim. If not, others may be using its limits."""
         allowed_s = SLOW_CLAIM_S
-        while self._limits and self._loop.time() - self._confirmed_at > allowed_s:
+        while self._limits.then and self._loop.time() - self._confirmed_at > allowed_s:
             self._confirmed_at = self._loop.time()
             own = await retry_until_available(self._strong.value, self._keys.worker + self._worker, STORE_TIMEOUT_S)
             if own is None or own.lease != self._lease:

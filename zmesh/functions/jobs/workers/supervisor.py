@@ -14,6 +14,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.children import StoreOf
+from zmesh.functions.jobs.dispatch.messages import DispatchChannel
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
@@ -50,7 +51,8 @@ class WorkerSupervisor:
 
         self._hand_overs: dict[Worker, asyncio.Task[None]] = {}  # of workers that are stopping
         self._worker_numbers = count(1)
-        self._shared = SharedByWorkers(self._processes, store_of)
+        channel = DispatchChannel(node.state_host.channel, self._processes, self._runtime.access)
+        self._shared = SharedByWorkers(self._processes, store_of, channel)
         self._stalled_writes = StalledWrites(self._runtime.incidents)
         self._is_watching_agents = False
         self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
@@ -134,7 +136,7 @@ class WorkerSupervisor:
         self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "job handover")
 
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
-        """The worker keeps watching the store meanwhile, so that its jobs can still be cancelled."""
+        """The worker keeps its dispatcher meanwhile, so that its jobs can still be cancelled."""
         try:
             await worker.hand_over(self._node.config.grace_period_s, waits_for_threads=True)
         finally:

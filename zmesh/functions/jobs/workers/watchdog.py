@@ -92,7 +92,7 @@ class QueueWatchdog:
     A stalled worker writes its reason into its own key. The queue is stalled when all workers have done so, and a
     declined job is stuck when all have declined it. Callers read the same keys for ``JobStatus.obstacle``.
 
-    The worker passes on what its watch delivers, and calls ``check`` whenever ``wait_until_due`` returns.
+    The worker passes on what it learns, and calls ``check`` whenever ``wait_until_due`` returns.
     """
 
     def __init__(self, worker: str, store: JobStore) -> None:
@@ -118,21 +118,18 @@ class QueueWatchdog:
         self._is_outdated = True
         self._wakeup.set()
 
-    def update_job(self, job_id: str, record: JobRecord | None) -> None:
-        """A job has changed, or with None has left the queue."""
-        if record is not None and record.is_declined:
-            self._declined[job_id] = record
-            self._is_outdated = True
-        elif self._declined.pop(job_id, None) is not None:
-            self._is_outdated = True
+    def update_declined(self, declined: dict[str, JobRecord]) -> None:
+        """Only a dispatcher knows the declined jobs."""
+        self._declined = declined
+        self._is_outdated = True
         self._wakeup.set()
 
-    def update_interval(self, entry: KeyValue) -> None:
-        self._detector.receive(entry.value)
+    def update_interval(self, stored: bytes) -> None:
+        self._detector.receive(stored)
         self._stored_interval = self._detector.longest
 
-    def note_answer(self) -> None:
-        """A job was answered, so it may need a slot."""
+    def note_activity(self) -> None:
+        """A job may need a slot."""
         self._wakeup.set()
 
     def note_interruption(self) -> None:

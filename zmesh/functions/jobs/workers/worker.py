@@ -5,32 +5,36 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
-from typing import Final, NamedTuple, NoReturn
+from itertools import islice
+from math import inf
+from typing import Final, NoReturn
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.tasks import race
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, NetworkError
 from zmesh.functions.jobs.children import StoreOf, retry_children
+from zmesh.functions.jobs.dispatch.client import DispatchClient
+from zmesh.functions.jobs.dispatch.dispatcher import Dispatcher
+from zmesh.functions.jobs.dispatch.election import DispatcherElection
+from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.execution import Execution
-from zmesh.functions.jobs.records import JOB_CHILD, children_in, is_same_claim, read_record, write_worker
+from zmesh.functions.jobs.records import JOB_CHILD, children_in, page_at, read_record, write_worker
 from zmesh.functions.jobs.replay.attempt import WorkerContext
-from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
-from zmesh.functions.jobs.workers.delay_queue import DelayQueue
-from zmesh.functions.jobs.workers.key_limiter import KeyLimiter
-from zmesh.functions.jobs.workers.rate_limiter import RateLimiter
-from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
-from zmesh.functions.jobs.workers.scheduler import Scheduler
+from zmesh.functions.jobs.workers.held_limits import HeldLimits
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import RENEWALS, KeyValue, Put, Txn
+from zmesh.state.protocol.kv_store import RENEWALS, Get, KeyValue, Put, Txn
 
 LEASE_S: Final = 60.0  # at least; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
 PRUNE_INTERVAL_S: Final = 3600.0
-LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
+WATCH_LAG_S: Final = 0.02  # for the dispatcher to see why a claim has failed, before it gets the offer back
 
 
 def incident_source(function: str) -> str:
@@ -38,15 +42,11 @@ def incident_source(function: str) -> str:
     return f"worker of {function}"
 
 
-class _RegisteredWorker(NamedTuple):
-    lease: int
-    seen_at: float  # when this node first saw the registration, by the loop's clock
-
-
 class SharedByWorkers:
     """What all workers of one node have in common."""
 
-    def __init__(self, processes: ProcessDirectory, store_of: StoreOf) -> None:
+    def __init__(self, processes: ProcessDirectory, store_of: StoreOf, channel: DispatchChannel) -> None:
+        self.channel = channel
         self.processes = processes
         self.store_of = store_of
         self.isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
@@ -57,10 +57,10 @@ class SharedByWorkers:
 class Worker:
     """Takes the jobs of one function from the strong store, and runs each in an ``Execution``.
 
-    A worker registers itself as a key under a lease, watches all workers and unfinished jobs, and claims a free job
-    whenever it has a free concurrency slot. A job is free if nobody has claimed it, or if the worker that has is no
-    longer registered. The claim itself has no lease, so an outage of the store cancels nothing. Wrongly presuming a
-    worker dead costs a repeated step, and never a result.
+    A worker registers itself as a key under a lease, and claims the jobs that the function's dispatcher offers. It
+    watches only the registrations: the dispatcher tells it when one of its jobs is cancelled, answered or taken. The
+    claim itself has no lease, so an outage of the store cancels nothing. Wrongly presuming a worker dead costs a
+    repeated step, and never a result.
 
     A worker is used once, from ``run`` to ``hand_over``. A node that resumes makes a new one, with another name.
     """
@@ -79,42 +79,29 @@ class Worker:
         self._keys = context.store.keys
         self._runtime = context.store.runtime
         self._loop = asyncio.get_running_loop()
+        self._task_context = copy_context()  # A job must not inherit the context in which its offer arrives.
 
-        # What the watch has delivered.
-        self._workers: dict[str, _RegisteredWorker] = {}  # by name
-        self._open_jobs: dict[str, KeyValue] = {}  # by id
-        self._jobs_by_worker: dict[str, dict[str, None]] = {}
-        self._worker_by_job: dict[str, str] = {}
-        self._other_keys: dict[str, None] = {}  # that exist, and belong to neither a worker nor a job
-        self._loaded = asyncio.Event()  # clear while only a part of the keys is applied
-        self._has_loaded = False  # at least once
-
-        # The path of a free job: its delay, its concurrency key, the ready queue, and the rate limit.
-        settings = context.settings
-        self._delayed = DelayQueue(self._runtime.wall_ms, self._on_due)
-        self._ready = ReadyQueue(self._loop.time)
-        self._wakeup = self._ready.wakeup  # of the claim loop
-        self._key_limiter: KeyLimiter | None = None
-        if settings.key_limit is not None:
-            self._key_limiter = KeyLimiter(name, self._store, context.server.signature, settings.key_limit, self._ready)
-        self._rate_limiter: RateLimiter | None = None
-        if settings.rate_limit is not None:
-            self._rate_limiter = RateLimiter(name, self._store, settings.rate_limit, self._workers, self._wakeup)
-        self._scheduler = Scheduler(name, self._store, settings.cron, self._open_jobs)
+        self._workers: dict[str, KeyValue] = {}  # the registrations, by name
+        self._seen_at: dict[str, float] = {}  # when this node saw each of them, by the loop's clock
+        self._watchdog = QueueWatchdog(name, context.store)
+        self._limits = HeldLimits(name, context.store)
+        self._client = DispatchClient(name, context, shared.channel, self._may_claim)
+        new_dispatcher = partial(Dispatcher, name, context, shared.channel, self._watchdog)
+        self._election = DispatcherElection(name, context, self._workers, self._client, new_dispatcher)
 
         # The jobs of this worker, by id.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
         self._executions: dict[str, Execution] = {}  # from its success
         self._interrupted: set[str] = set()  # cancelled, or taken by another worker
-        self._dropped: set[str] = set()  # without a task here, though the store may have this worker's claim
         self._closing: dict[asyncio.Task[None], Execution] = {}  # ended, but their tasks or threads may still run
-        self._deferred: set[str] = set()  # free, but an earlier attempt is still running on this node
+        self._early_states: dict[str, ClaimState] = {}  # news that has arrived before the reply to the claim
+        self._unverified: dict[str, None] = {}  # news of these jobs may have been missed
+        self._must_verify = asyncio.Event()
 
-        self._watchdog = QueueWatchdog(name, context.store)
         self._history = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # when the latest claim began
 
-        self._store_error = self._loop.create_future()  # gets the first error of a job's task as its result
+        self._store_error = self._loop.create_future()  # gets the first error of a job's task
         self._lease = 0
         self._lease_lost = asyncio.Event()
         self._is_leaving = False  # it claims no more jobs
@@ -128,25 +115,22 @@ class Worker:
 
     async def run(self) -> None:
         """Work until cancelled, or until the node has a new incarnation. Raises the store's errors."""
-        loops = (
-            self._keep_registered(),
-            watch_forever(self._strong, self._keys.live, self._load, self._apply),
-            self._claim_loop(),
-            self._watchdog_loop(),
-            self._scheduler.run(self._loaded),
-            *(limiter.run() for limiter in (self._key_limiter, self._rate_limiter) if limiter is not None),
-        )
-        tasks = [asyncio.ensure_future(loop) for loop in loops]
+        receivers = self._shared.channel.receivers
+        receivers[self._store.function, self._name] = self._receive
         try:
-            ended, _ = await asyncio.wait([*tasks, self._store_error], return_when=asyncio.FIRST_COMPLETED)
-            for future in [*tasks, self._store_error]:
-                error = future.result() if future in ended else None
-                if error is not None:
-                    raise error
+            await race(
+                self._keep_registered(),
+                watch_forever(self._strong, self._keys.registrations, self._load, self._apply),
+                self._election.run(),
+                self._client.run(),
+                self._limits.run(),
+                self._verify_loop(),
+                self._watchdog_loop(),
+                self._store_error,
+            )
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            self._client.connect("")
+            del receivers[self._store.function, self._name]
 
     def stop_claiming(self) -> None:
         self._is_leaving = True
@@ -189,14 +173,13 @@ class Worker:
 
     def _threads_hold_keys(self) -> bool:
         executions = *self._executions.values(), *self._closing.values()
-        return self._key_limiter is not None and any(execution.has_threads for execution in executions)
+        return self._context.settings.key_limit is not None and any(each.has_threads for each in executions)
 
     def close(self) -> None:
         """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
         self._is_leaving = True
         self._has_left = True
         self._watchdog.close()
-        self._delayed.close()
         for execution in self._executions.values():
             execution.stop()
         for task in self._job_tasks.values():
@@ -224,12 +207,8 @@ class Worker:
                 strong.held_leases.end_soon(self._lease)
                 break
             with suppress(LeaseGone):
-                writes = (
-                    Put(self._keys.worker + self._name, write_worker(""), self._lease),
-                    Put(self._keys.directory_entry, b""),
-                    *self._scheduler.registration(self._lease),
-                )
-                await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S, except_on=(LeaseGone,))
+                txn = self._registration()
+                await retry_until_available(strong.transact, txn, STORE_TIMEOUT_S, except_on=(LeaseGone,))
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
                 while not lease_lost.is_set():
                     self._store.retention.prune_soon()
@@ -241,12 +220,19 @@ class Worker:
         if self._has_left:
             await asyncio.Event().wait()  # until cancelled: after a return, the supervisor would start a new worker
 
+    def _registration(self) -> Txn:
+        settings = self._context.settings
+        writes = [Put(self._keys.worker + self._name, write_worker(""), self._lease)]
+        if settings.cron is not None:
+            writes.append(Put(self._keys.scheduler + self._name, settings.fingerprint.encode(), self._lease))
+        return Txn((), (*writes, Put(self._keys.directory_entry, b"")))
+
     def _should_be_registered(self) -> bool:
         return self._name.startswith(f"{self._processes.own()} ") and not self._has_left
 
     def prune_dead_workers(self) -> None:
         """Revoke the leases of workers that are gone. Call this when nodes, the policy or the health have changed."""
-        self._wakeup.set()
+        self._client.refill()
         now = self._loop.time()
         grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
         if self._prune_timer is not None:
@@ -257,7 +243,7 @@ class Worker:
                 continue
             node_id = name.partition(" ")[0]
             process = name.rpartition(" ")[0]
-            is_overdue = now - worker.seen_at >= grace_s
+            is_overdue = now - self._seen_at[name] >= grace_s
             if self._processes.is_up(process):
                 if not self._runtime.access.may_offer(node_id, self._store.function):
                     self._strong.held_leases.end_soon(worker.lease)  # the policy keeps it from even doing that itself
@@ -267,243 +253,151 @@ class Worker:
                 is_undecided = True
         self._prune_timer = self._loop.call_later(grace_s, self.prune_dead_workers) if is_undecided else None
 
-    def _apply_worker(self, name: str, entry: KeyValue) -> None:
-        known = self._workers.pop(name, None)
-        if entry.version:
-            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time())
-        elif name == self._name:
-            if known is not None and known.lease == self._lease:  # another worker has presumed this one dead
-                self._lease_lost.set()
-        else:
-            for job_id in reversed(list(self._jobs_by_worker.get(name, ()))):  # each goes to the front
-                self._enqueue_if_free(job_id)
-        if self._rate_limiter is not None and not entry.version:
-            self._rate_limiter.note_departure(name)
-        self._watchdog.update_worker(name, entry)
-        earlier_workers = [other for other in self._workers if other < self._name]
-        self._ready.set_position(len(earlier_workers), len(self._workers))
-
-    # -- the unfinished jobs -------------------------------------------------------------------------------------------
-
     async def _load(self) -> None:
-        """Read all workers and unfinished jobs, because the watch has just started or has missed changes."""
-        entries, revision = await self._strong.items(self._keys.live, self._store.timeout_s)
-        known_keys = [self._keys.worker + name for name in self._workers]
-        known_keys += [entry.key for entry in self._open_jobs.values()]
-        known_keys += self._other_keys
+        """Read the registrations, because the watch has just started or has missed changes."""
+        entries, revision = await self._strong.items(self._keys.registrations, self._store.timeout_s)
+        known_keys = [self._election.key, *(entry.key for entry in self._workers.values())]
         present_keys = {entry.key for entry in entries}
-        deletions = [KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys]
-        self._loaded.clear()
-        self._apply(deletions)
-        entries.sort(key=self._load_order)
-        for first in range(0, len(entries), LOAD_BATCH):
-            self._apply(entries[first : first + LOAD_BATCH])
-            await asyncio.sleep(0)
-        self._has_loaded = True
-        self._loaded.set()
-        self._wakeup.set()
-        for job_id, execution in list(self._executions.items()):
-            execution.answer_wakeup.set()
-            if job_id not in self._open_jobs and execution.revision <= revision:
-                execution.abandon()
-
-    def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
-        """Workers come first, and jobs last: whether a job is free depends on all other keys."""
-        return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
+        self._apply([KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys] + entries)
 
     def _apply(self, changes: Sequence[KeyValue]) -> None:
-        keys = self._keys
-        has_worker_changes = False
         for entry in changes:
-            if entry.key.startswith(keys.open):
-                self._apply_job(entry.key.removeprefix(keys.open), entry)
-            elif entry.key.startswith(keys.worker):
-                self._apply_worker(entry.key.removeprefix(keys.worker), entry)
-                has_worker_changes = True
-            elif entry.key == keys.interval:
-                self._watchdog.update_interval(entry)
-            elif entry.key == keys.answered:
-                execution = self._executions.get(entry.value.decode(errors="replace"))
-                if execution is not None:
-                    execution.answer_wakeup.set()
-                    self._watchdog.note_answer()
-            else:
-                self._apply_other(entry)
-        if has_worker_changes:
-            self.prune_dead_workers()
-        self._record_queue_length()
+            if entry.key == self._election.key:
+                self._election.update(entry)
+            elif entry.key.startswith(self._keys.worker):
+                self._apply_worker(entry.key.removeprefix(self._keys.worker), entry)
+        self.prune_dead_workers()
 
-    def _on_due(self, job_id: str) -> None:
-        self._enqueue_if_free(job_id)
-        self._record_queue_length()
-
-    def _record_queue_length(self) -> None:
-        self._history.set_queued(max(0, len(self._open_jobs) - len(self._worker_by_job) - len(self._delayed)))
-
-    def _apply_other(self, entry: KeyValue) -> None:
-        """Pass on a key of the schedule or of a limit."""
-        keys = self._keys
+    def _apply_worker(self, name: str, entry: KeyValue) -> None:
+        known = self._workers.pop(name, None)
+        self._seen_at.pop(name, None)
         if entry.version:
-            self._other_keys[entry.key] = None
-        else:
-            self._other_keys.pop(entry.key, None)
-        if entry.key.startswith(keys.schedule):
-            self._scheduler.update(entry)
-        elif self._rate_limiter is not None and entry.key.startswith(keys.permit):
-            self._rate_limiter.update(entry, is_initial=not self._has_loaded)
-        elif self._key_limiter is not None and entry.key.startswith(keys.gate):
-            self._key_limiter.update_gate(entry)
-        elif self._key_limiter is not None and entry.key.startswith(keys.hold):
-            self._key_limiter.update_hold(entry)
+            self._workers[name] = entry
+            self._seen_at[name] = self._loop.time()
+            if name == self._name and known is None:
+                self._election.note_registration()
+        elif name == self._name and known is not None and known.lease == self._lease:
+            self._lease_lost.set()  # Another worker has presumed this one dead.
+        self._watchdog.update_worker(name, entry)
 
-    def _apply_job(self, job_id: str, entry: KeyValue) -> None:
-        known = self._open_jobs.get(job_id)
-        if known is not None and known.mod_revision >= entry.mod_revision:
+    # -- news of this worker's jobs ------------------------------------------------------------------------------------
+
+    def _receive(self, sender: str, message: Demand | Supply) -> None:
+        if isinstance(message, Demand):
+            if self._election.dispatcher is not None:
+                self._election.dispatcher.receive(sender, message)
             return
-        execution = self._executions.get(job_id)
-        if execution is not None:
-            self._check_claim(execution, entry)
-        if entry.version:
-            self._open_jobs[job_id] = entry
-        else:
-            self._open_jobs.pop(job_id, None)
-            self._dropped.discard(job_id)
-            self._scheduler.note_end(job_id)
-        self._enqueue_if_free(job_id)
+        before = self._client.latest
+        if self._has_left or not self._client.accept(sender, message) or not message.revision:
+            return
+        if not before.revision:  # The dispatcher reports the changes from now on, and the store has the earlier ones.
+            self._verify([*self._job_tasks, *self._client.dropped])
+        for job_id, state in message.claims.items():
+            self._check_claim(job_id, state)
+        for job_id in message.answered if before.revision else self._executions:
+            if job_id in self._executions:
+                self._executions[job_id].answer_wakeup.set()
+        for offer in message.offers:
+            self._take_offer(offer)
+        self._client.refill()
+        self._history.set_queued(message.queued)
+        if message.interval != before.interval or not before.revision:
+            self._watchdog.update_interval(message.interval)
+        self._watchdog.note_activity()
 
-    def _check_claim(self, execution: Execution, entry: KeyValue) -> None:
+    def _verify(self, job_ids: Sequence[str]) -> None:
+        self._unverified.update(dict.fromkeys(job_ids))
+        self._must_verify.set()
+
+    async def _verify_loop(self) -> NoReturn:
+        while True:
+            while not self._unverified:
+                self._must_verify.clear()
+                await self._must_verify.wait()
+            job_ids = list(islice(self._unverified, MAX_TXN_OPERATIONS))
+            for job_id in job_ids:
+                del self._unverified[job_id]
+            reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
+            done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
+            for index, job_id in enumerate(job_ids):
+                page = page_at(done, index)
+                if page.items:
+                    entry = page.items[0]
+                    self._check_claim(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
+                elif page.more:  # The reply was full.
+                    self._verify([job_id])
+                else:
+                    self._check_claim(job_id, ClaimState(done.revision))
+
+    def _check_claim(self, job_id: str, state: ClaimState) -> None:
         """Tell an execution of a write to its job's open key that came after its claim."""
-        if entry.mod_revision <= execution.revision:
+        execution = self._executions.get(job_id)
+        if execution is None:
+            if job_id in self._job_tasks:
+                if state.revision >= self._early_states.get(job_id, state).revision:
+                    self._early_states[job_id] = state
+            elif state.revision > self._client.dropped.get(job_id, inf) and state.worker != self._name:
+                del self._client.dropped[job_id]
+        elif state.revision <= execution.revision:
             return
-        record = read_record(entry.value) if entry.version else None
-        if record is None or not is_same_claim(record, execution.record):
+        elif not state.is_claim_of(execution.record):
             if not execution.is_stopped:
-                self._note_interruption(execution.job_id)
+                self._note_interruption(job_id)
             execution.abandon()
-        elif record.state is JobState.CANCELLED:
-            self._note_interruption(execution.job_id)
-            execution.cancel(entry.mod_revision)
+        elif state.is_cancelled:
+            self._note_interruption(job_id)
+            execution.cancel(state.revision)
 
     def _note_interruption(self, job_id: str) -> None:
         self._interrupted.add(job_id)
         self._watchdog.note_interruption()
 
-    def _enqueue_if_free(self, job_id: str, *, at_front: bool = False) -> None:
-        """Record which worker has a job, and put the job into the ready queue if none has."""
-        self._ready.discard(job_id)
-        self._delayed.discard(job_id)
-        self._forget_claim(job_id)
-        entry = self._open_jobs.get(job_id)
-        record = None if entry is None else read_record(entry.value)
-        self._watchdog.update_job(job_id, record)
-        if self._key_limiter is not None:
-            self._key_limiter.update_job(job_id, record)
-        if entry is None or record is None:
-            return
-        if record.worker:
-            self._worker_by_job[job_id] = record.worker
-            self._jobs_by_worker.setdefault(record.worker, {})[job_id] = None
-            # A cancelled job may have no execution to clean up.
-            is_dropped = job_id in self._dropped or record.state is JobState.CANCELLED
-            is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
-            if is_held:
-                return
-        elif record.is_declined and self._name in record.declined_by:
-            return
-        elif record.wakes_ms and record.wakes_ms > self._runtime.wall_ms():
-            self._delayed.add(job_id, record.wakes_ms, entry.create_revision)
-            return
-        if job_id in self._job_tasks:
-            return
-        at_front = at_front or record.starts > 0  # a job that has started once goes before new ones
-        if self._key_limiter is None:
-            self._ready.add(job_id, at_front=at_front, priority=record.priority)
-        else:
-            self._key_limiter.offer(job_id, entry.create_revision, record, at_front=at_front)
-
-    def _enqueue_if_unchanged(self, job_id: str, entry: KeyValue) -> None:
-        """Return a job whose claim has failed to its position in the queue."""
-        if self._open_jobs.get(job_id) is entry and not self._is_leaving:
-            self._enqueue_if_free(job_id, at_front=True)
-
-    def _forget_claim(self, job_id: str) -> None:
-        worker = self._worker_by_job.pop(job_id, None)
-        if worker is not None:
-            del self._jobs_by_worker[worker][job_id]
-            if not self._jobs_by_worker[worker]:
-                del self._jobs_by_worker[worker]
-
     # -- claiming ------------------------------------------------------------------------------------------------------
 
-    async def _claim_loop(self) -> NoReturn:
-        """Start a claim whenever there is both a ready job and a free concurrency slot."""
-        slots = self._context.slots
-        while True:
-            self._wakeup.clear()
-            delay_s = self._claim_delay_s()
-            if delay_s is None:
-                await self._wakeup.wait()
-            elif delay_s:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(delay_s):
-                        await self._wakeup.wait()
-            else:
-                await slots.take()
-                if self._claim_delay_s() == 0:
-                    self._start_job(self._ready.pop())
-                else:  # another worker has claimed the job meanwhile
-                    slots.leave()
+    def _may_claim(self) -> bool:
+        return not self._is_leaving and self._name in self._workers and self._is_healthy()
 
-    def _claim_delay_s(self) -> float | None:
-        """How long until a job can be claimed: 0 for now, None for not before the next wakeup."""
-        if self._is_leaving or self._name not in self._workers or not self._has_ready_job() or not self._is_healthy():
-            return None
-        return self._ready.delay_s() if self._loaded.is_set() else None
-
-    def _has_ready_job(self) -> bool:
-        return bool(self._ready) and (self._rate_limiter is None or self._rate_limiter.has_permit)
-
-    def _start_job(self, job_id: str) -> None:
-        """Claim and run a job in a task of its own. The job now owns the slot that the claim loop has taken."""
+    def _take_offer(self, offer: Offer) -> None:
+        """Claim and run a job in a task of its own, or give the offer back."""
+        job_id = offer.job_id
+        record = read_record(offer.record)
         earlier = self._shared.attempts.get((self._store.function, job_id))
-        if earlier is not None:  # a thread cannot be stopped
-            self._context.slots.leave()
-            if job_id not in self._deferred:
-                self._deferred.add(job_id)
-                earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
+        if earlier is not None and job_id not in self._client.deferred:  # A thread cannot be stopped.
+            self._client.deferred[job_id] = None
+            earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
+        if record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
+            self._client.give_back(job_id)
             return
+        if self._client.dropped.pop(job_id, None) is not None:
+            self._client.ask_soon()
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
-        self._dropped.discard(job_id)
-        entry = self._open_jobs[job_id]
         lease = self._workers[self._name].lease
-        claim = ClaimRequest(self._context, job_id, entry, self._name, lease, self._workers, self._shared.isolation)
-        if self._rate_limiter is not None:
-            claim.add_limit(self._rate_limiter.acquire(job_id))
-        if self._key_limiter is not None:
-            concurrency_key, limit = self._key_limiter.acquire(job_id, entry.mod_revision, lease)
-            claim.add_limit(limit, concurrency_key)
-        task = self._context.tasks.spawn(self._claim_and_run(job_id, claim), "job")
+        limits = self._limits.acquire(offer, lease)
+        isolation = self._shared.isolation
+        claim = ClaimRequest(self._context, offer, record, limits, self._name, lease, self._workers, isolation)
+        task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
-        task.add_done_callback(partial(self._on_job_task_done, job_id, claim))
+        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, record.worker == self._name))
 
     def _on_earlier_attempt_done(self, job_id: str, _attempt: object) -> None:
-        self._deferred.remove(job_id)
-        self._enqueue_if_free(job_id)
+        del self._client.deferred[job_id]
+        self._client.ask_soon()
 
     def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
         has_threads = closing is not None and self._closing.pop(closing).has_threads  # only when the node leaves
-        if self._key_limiter is not None and not has_threads:
-            self._key_limiter.release(job_id)
+        if not has_threads:
+            self._limits.release_hold(job_id)
 
-    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, _task: object) -> None:
+    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_own: bool, _task: object) -> None:
         del self._job_tasks[job_id]
+        self._early_states.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
-        entry = self._open_jobs.get(job_id)
         claim.release_isolation()
-        if self._rate_limiter is not None:
-            self._rate_limiter.release(job_id)
+        if not claim.may_be_written:
+            self._limits.forget(job_id)
+        self._limits.release_permit(job_id)
         if execution is not None:
             execution.close()
         elif claim.has_slot:
@@ -515,36 +409,36 @@ class Worker:
             self._closing[closing] = execution
             closing.add_done_callback(partial(self._end_attempt, job_id))
         self._interrupted.discard(job_id)
-        if entry is None or self._is_leaving:
-            return
-        if execution is None or not execution.is_settled:  # a claim can succeed without a reply, and its retry fail
-            self._dropped.add(job_id)
-        if execution is not None and not execution.is_settled:
-            self._open_jobs[job_id] = entry if entry.mod_revision >= execution.revision else claim.entry
-            self._enqueue_if_free(job_id)
-        elif claim.is_held_elsewhere:
-            self._loop.call_later(STEAL_AFTER_S, self._enqueue_if_unchanged, job_id, entry)
-        elif entry.mod_revision > claim.entry.mod_revision:
-            self._loop.call_later(0.0, self._enqueue_if_unchanged, job_id, entry)
+        self._client.refill()
+        # A claim can succeed without a reply, and its retry can fail.
+        may_be_claimed = (was_own or claim.may_be_written) if execution is None else not execution.is_settled
+        if may_be_claimed and not self._is_leaving:
+            self._client.dropped[job_id] = claim.entry.mod_revision
+            self._client.ask_soon()
+            self._verify([job_id])
+        if claim.is_held_elsewhere:
+            self._loop.call_later(WATCH_LAG_S, self._client.give_back, job_id)
 
     async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
         try:
+            concurrency_key = await claim.missing_key()
+            if concurrency_key:
+                self._client.give_back(job_id, concurrency_key)
+                return
             record = await claim.write()
             if record is None:
                 return
             execution = Execution(self._context, job_id, record, claim.entry.mod_revision, claim.release_isolation)
             self._executions[job_id] = execution
+            self._client.known_revision = execution.revision
+            if job_id in self._early_states:
+                self._check_claim(job_id, self._early_states[job_id])
             data = await claim.read_data()
-            known = self._open_jobs.get(job_id)
-            if known is None:  # the watch was faster than the reply
-                execution.abandon()
-            else:
-                self._check_claim(execution, known)
             if not execution.is_stopped:
                 await self._run(execution, claim, data)
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
-                self._store_error.set_result(error)
+                self._store_error.set_exception(error)
 
     async def _run(self, execution: Execution, claim: ClaimRequest, data: Sequence[KeyValue]) -> None:
         record = execution.record
@@ -555,8 +449,7 @@ class Worker:
             await retry_children(self._shared.store_of, execution, links)
         if not await claim.holds_limits() or execution.is_stopped:
             return
-        if self._rate_limiter is not None:
-            self._rate_limiter.release(execution.job_id)
+        self._limits.release_permit(execution.job_id)
         await execution.run(data)
         if not (execution.job_id in self._interrupted or self._is_leaving):
             self._watchdog.note_end(execution.progressed_at)
@@ -568,15 +461,11 @@ class Worker:
             await self._watchdog.wait_until_due()
             await self._watchdog.check(self._activity())
 
-    def _is_free(self, job_id: str) -> bool:
-        return job_id in self._open_jobs and job_id not in self._worker_by_job
-
     def _activity(self) -> WorkerActivity:
         executions = self._executions.values()
         active = [execution for execution in executions if execution.needs_slot]
         running = [execution.job_id for execution in active if execution.has_slot]
-        is_deferring = any(map(self._is_free, self._deferred | self._interrupted))
-        has_waiting_jobs = self._has_ready_job() or len(running) < len(active) or is_deferring
+        has_waiting_jobs = self._client.latest.has_ready_jobs or len(running) < len(active)
         return WorkerActivity(
             progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
             is_busy=bool(active),

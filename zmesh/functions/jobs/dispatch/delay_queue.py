@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
+from math import inf
 from typing import Final
 
 MAX_TIMER_S: Final = 60.0  # timers do not follow the wall clock when that is set, or when the machine is suspended
@@ -19,7 +20,7 @@ def timer_s(remaining_ms: int) -> float:
 class DelayQueue:
     """A heap of jobs by wall-clock time, with one timer for the earliest."""
 
-    def __init__(self, wall_ms: Callable[[], int], on_due: Callable[[str], None]) -> None:
+    def __init__(self, wall_ms: Callable[[], int], on_due: Callable[[str], object]) -> None:
         self._wall_ms = wall_ms
         self._on_due = on_due
         self._entries: dict[str, tuple[int, int, str]] = {}  # by id
@@ -28,6 +29,11 @@ class DelayQueue:
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    @property
+    def next_ms(self) -> float:
+        """No job is due before this time."""
+        return self._heap[0][0] if self._heap else inf
 
     def add(self, job_id: str, due_ms: int, revision: int) -> None:
         """Jobs with the same time become due in the order of their revisions."""

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.meshes import simulated
-from zmesh.functions.jobs.workers.delay_queue import DelayQueue, timer_s
+from zmesh.functions.jobs.dispatch.delay_queue import DelayQueue, timer_s
 
 pytestmark = pytest.mark.computes
 

@@ -1,4 +1,4 @@
-"""``KeyLimiter``: one worker's part in a mesh-wide limit on the jobs that have the same concurrency key."""
+"""``KeyLimiter``: the dispatcher's part in a mesh-wide limit on the jobs that have the same concurrency key."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from typing import Final, NamedTuple, NoReturn
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments
-from zmesh.functions.encoding import Mismatch
+from zmesh.functions.jobs.dispatch.ready_queue import ReadyQueue
 from zmesh.functions.jobs.records import JobRecord, page_at
 from zmesh.functions.jobs.replay.arguments import fix_arguments
-from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all, load_all
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.workers.ready_queue import ReadyQueue
 from zmesh.functions.signatures import Signature
-from zmesh.state.protocol.kv_store import Compare, CompareTarget, Get, KeyValue, Put, Relation, Txn
+from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 GATE_DIGITS: Final = 2  # of a key's hash: 256 gates, which never need to be deleted
+SLOW_KEY_S: Final = 0.002  # After a user's validator has taken longer, the dispatcher gets this much time for offers.
 STALLED_KEY_S: Final = 600.0  # for how long the same jobs may keep others waiting without an incident
 
 
@@ -50,19 +50,16 @@ class _KeyGroup:
 class KeyLimiter:
     """Stands before the ready queue, and admits a job only while its key is below the limit.
 
-    A job holds its key from its first claim until it ends: the claim writes the key into the job's record, and every
-    worker counts those records. A claim also increments a counter, the key's *gate*, on the condition that fewer
-    claims have passed the gate since the worker's view than the key had room for. So a stale view cannot exceed the
+    A job holds its key from its first claim until it ends: the claim writes the key into the job's record, and the
+    dispatcher counts those records. A claim also increments a counter, the key's *gate*, on the condition that fewer
+    claims have passed the gate since the dispatcher's view than the key had room for. So a stale view cannot exceed the
     limit, and ending a job needs no write that a crash could omit.
 
     A thread can outlive a job that was cancelled or has timed out. Each attempt therefore also has a *hold* under its
     worker's lease, which the worker deletes when the attempt's last thread has ended.
-
-    The worker passes on what its watch delivers.
     """
 
-    def __init__(self, worker: str, store: JobStore, signature: Signature, limit: KeyLimit, ready: ReadyQueue) -> None:
-        self._worker = worker
+    def __init__(self, store: JobStore, signature: Signature, limit: KeyLimit, ready: ReadyQueue) -> None:
         self._store = store
         self._signature = signature
         self._limit = limit
@@ -76,18 +73,19 @@ class KeyLimiter:
         self._keys: dict[str, tuple[str, str]] = {}  # its uid, and the key of its arguments
         self._held_keys: dict[str, str] = {}  # the key in its record
         self._holds: dict[str, dict[str, None]] = {}  # the names of its holds in the store
-        self._own_holds: dict[str, str] = {}  # the hold of its running attempt on this worker
         # A free job is in one of these three, unless it goes straight to the ready queue.
         self._unread: OrderedDict[str, _FreeJob] = OrderedDict()  # its key is not known yet
         self._waiting: dict[str, _FreeJob] = {}  # it is in its key's group
         self._behind_hold: dict[str, _FreeJob] = {}  # an earlier attempt is still running
 
-        self._stale_holds: dict[str, None] = {}  # of this worker, to be deleted
+    @property
+    def is_reading(self) -> bool:
+        return bool(self._unread)
 
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
-        """A job has changed, or with None has ended. If it is free, ``offer`` must follow."""
+        """A job has changed, or with None has ended. If it is free, ``add`` must follow."""
         earlier_key = self._held_keys.pop(job_id, "")
         if record is not None and record.concurrency_key:
             self._held_keys[job_id] = record.concurrency_key
@@ -98,7 +96,7 @@ class KeyLimiter:
         if record is None:
             self._keys.pop(job_id, None)
 
-    def offer(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
+    def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
         """Put a free job into the ready queue, as soon as its key has room."""
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
@@ -112,8 +110,6 @@ class KeyLimiter:
         if entry.version and not is_known:
             self._holds.setdefault(job_id, {})[entry.key] = None
             self._count_holder(key, job_id, +1)
-            if entry.value == self._worker.encode() and self._own_holds.get(job_id) != entry.key:
-                self._delete_soon(entry.key)
         elif is_known and not entry.version:
             del self._holds[job_id][entry.key]
             if not self._holds[job_id]:
@@ -122,31 +118,21 @@ class KeyLimiter:
                     self._place(self._behind_hold.pop(job_id))
             self._count_holder(key, job_id, -1)
 
-    # -- claiming ------------------------------------------------------------------------------------------------------
+    # -- offering ------------------------------------------------------------------------------------------------------
 
-    def acquire(self, job_id: str, revision: int, lease: int) -> tuple[str, Txn]:
-        """The key of a ready job, and what its claim adds to its transaction. ``release`` must follow."""
+    def terms_of(self, job_id: str) -> tuple[str, int]:
+        """The ``concurrency_key`` and the ``gate_below`` of a ready job's offer."""
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
-        if not key:
-            return "", Txn((), ())
-        hold = Put(f"{self._store.keys.hold}{key} {revision} {lease}/{job_id}", self._worker.encode(), lease)
-        self._own_holds[job_id] = hold.key
-        if job_id in self._held_keys:
-            return key, Txn((), (hold,))
-        gate = self._store.keys.gate + key[:GATE_DIGITS]
+        if not key or job_id in self._held_keys:
+            return key, 0
         room = self._limit.jobs - len(self._groups[key].holders)
-        has_room = Compare(gate, CompareTarget.VERSION, Relation.LESS, self._gates.get(gate, 0) + room)
-        return key, Txn((has_room,), (hold, Put(gate, b"")))  # the gate is last: who sees it has seen the claim
+        return key, self._gates.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
 
-    def release(self, job_id: str) -> None:
-        """No task and no thread of the job runs on this worker any more."""
-        hold = self._own_holds.pop(job_id, "")
-        if hold in self._holds.get(job_id, ()):  # else the claim has failed, or the watch has yet to report it
-            self._delete_soon(hold)
-
-    def _delete_soon(self, hold: str) -> None:
-        self._stale_holds[hold] = None
-        self._wakeup.set()
+    def learn(self, job_id: str, key: str) -> None:
+        """Take a key that another worker has computed. ``add`` must follow."""
+        if job_id in self._keys:
+            self._withdraw(job_id)
+            self._keys[job_id] = self._keys[job_id][0], key
 
     # -- the groups ----------------------------------------------------------------------------------------------------
 
@@ -214,14 +200,11 @@ class KeyLimiter:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     async def run(self) -> NoReturn:
-        """Read the keys of new jobs, and delete stale holds. Raises ``Refused``, and ``PeerLost``."""
+        """Read the keys of new jobs. Raises ``Refused``, and ``PeerLost``."""
         try:
             while True:
                 await self._wakeup.wait()
                 self._wakeup.clear()
-                holds = list(self._stale_holds)
-                self._stale_holds.clear()
-                await delete_all(self._store.strong, holds)
                 if self._unread:
                     await self._read_keys()
                     self._wakeup.set()
@@ -240,21 +223,26 @@ class KeyLimiter:
             items = await load_all(self._store.strong, page.items)
             if self._unread.get(job.job_id) is job:
                 del self._unread[job.job_id]
-                self._keys[job.job_id] = job.uid, self._key_of(items[0].value) if items else ""
+                began = self._store.runtime.clock()
+                key = concurrency_key_of(self._signature, self._limit, items[0] if items else None)
+                self._keys[job.job_id] = job.uid, key
                 self._place(job)
+                if self._store.runtime.clock() - began > SLOW_KEY_S:
+                    await asyncio.sleep(SLOW_KEY_S)
 
-    def _key_of(self, stored: bytes) -> str:
-        """Returns "" if this worker's code cannot run the job."""
-        try:
-            arguments = fix_arguments(self._signature, caller_of(stored)[1], None).values
-        except InvalidArguments:
-            return ""
-        except Exception:  # noqa: BLE001  # of a user's validator, which the execution reports
-            arguments = {}
-        try:
-            return self._limit.key_of(arguments)
-        except Mismatch:  # jobs without a usable key share one, so that no limit is exceeded
-            return self._limit.key_of({})
+
+def concurrency_key_of(signature: Signature, limit: KeyLimit, stored: KeyValue | None) -> str:
+    """The key for a job's stored arguments; "" if this worker's code cannot run the job."""
+    if stored is None:
+        return ""
+    try:
+        arguments = fix_arguments(signature, caller_of(stored.value)[1], None).values
+        return limit.key_of(arguments)
+    except InvalidArguments:
+        return ""
+    except Exception:  # noqa: BLE001  # A user's validator or property can raise anything.
+        # Jobs without a usable key share one, so that no limit is exceeded.
+        return limit.key_of({})
 
 
 class _StalledKeys:

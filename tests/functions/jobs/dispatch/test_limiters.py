@@ -15,8 +15,8 @@ from tests.support.etcds import Etcd, need_etcd
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, config
 from zmesh.errors import LeaseGone
+from zmesh.functions.jobs.dispatch.rate_limiter import cooldowns_s
 from zmesh.functions.jobs.settings import StartRate
-from zmesh.functions.jobs.workers.rate_limiter import cooldowns_s
 from zmesh.node.network import node_of
 
 computes = pytest.mark.computes

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Container
 from contextlib import suppress
+from math import inf
 from typing import Final, NoReturn
 
 import msgspec
@@ -13,9 +14,9 @@ import msgspec
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import BacklogFull, MinorityPartition
 from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
+from zmesh.functions.jobs.dispatch.delay_queue import timer_s
 from zmesh.functions.jobs.records import absent, unchanged
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.workers.delay_queue import timer_s
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 
 logger = logging.getLogger("zmesh.jobs")
@@ -23,31 +24,26 @@ RETRY_S: Final = 1.0  # after a write, unless the watch reports a change first
 
 
 class Scheduler:
-    """One worker's part in its function's schedule.
+    """One dispatcher's part in its function's schedule.
 
-    Each worker whose code has a schedule registers as a candidate, and the newest candidate spawns the jobs. So a
-    rolling deploy changes the schedule once, and only one clock decides what is due. Safety does not depend on that
-    election: one transaction spawns the job and records its occurrence, if the stored state is unchanged. When no
-    candidate is left, the other workers delete the state.
-
-    The worker passes on what its watch delivers.
+    Each worker whose code has a schedule registers as a candidate, and the newest candidate's dispatcher spawns the
+    jobs. So a rolling deploy changes the schedule once. Safety does not depend on that choice: one transaction spawns
+    the job and records its occurrence, if the stored state is unchanged. When no candidate is left, a dispatcher
+    without a schedule deletes the state.
     """
 
-    def __init__(self, worker: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
-        self._own_key = store.keys.scheduler + worker
+    def __init__(self, fingerprint: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
+        self.next_ms = 0.0  # when it acts next, unless the store changes
+        self._fingerprint = fingerprint.encode()
         self._store = store
         self._runtime = store.runtime
         self._cron = cron
         self._open_jobs = open_jobs
-        self._candidates: dict[str, int] = {}  # the revision of each registration, by its key
+        self._candidates: dict[str, tuple[int, bytes]] = {}  # by key: the revision and the fingerprint
         self._state: ScheduleState | None = None
         self._revision = 0  # of the state; 0 if there is none
         self._last_job_id = ""
         self._wakeup = asyncio.Event()
-
-    def registration(self, lease: int) -> tuple[Put, ...]:
-        """The writes that go with the worker's registration."""
-        return () if self._cron is None else (Put(self._own_key, b"", lease),)
 
     def update(self, entry: KeyValue) -> None:
         """The state or a candidate has changed."""
@@ -56,7 +52,7 @@ class Scheduler:
             self._state = ScheduleState.decode(entry.value) if entry.version else None
             self._last_job_id = "" if self._state is None else self._state.last_job_id
         elif entry.version:
-            self._candidates[entry.key] = entry.create_revision
+            self._candidates[entry.key] = entry.create_revision, entry.value
         else:
             self._candidates.pop(entry.key, None)
         self._wakeup.set()
@@ -71,6 +67,7 @@ class Scheduler:
             while True:
                 await loaded.wait()
                 self._wakeup.clear()
+                self.next_ms = 0
                 delay_s: float | None = RETRY_S
                 try:
                     delay_s = await self._advance()
@@ -78,6 +75,8 @@ class Scheduler:
                     pass
                 except BacklogFull as error:
                     self._report(f"a scheduled run is overdue: {error}")
+                if delay_s is None:
+                    self.next_ms = inf
                 with suppress(TimeoutError):
                     async with asyncio.timeout(delay_s):
                         await self._wakeup.wait()
@@ -91,7 +90,7 @@ class Scheduler:
         if cron is None and self._revision and not self._candidates:
             await self._write(Delete(self._store.keys.schedule))
             return RETRY_S
-        if cron is None or self._candidates.get(self._own_key) != max(self._candidates.values(), default=0):
+        if cron is None or not self._candidates or max(self._candidates.values())[1] != self._fingerprint:
             self._report("")
             return None
         now_ms = self._runtime.wall_ms()
@@ -101,6 +100,7 @@ class Scheduler:
         occurrence_ms = state.next_ms(cron, now_ms)
         if occurrence_ms > now_ms:
             self._report("")
+            self.next_ms = occurrence_ms
             return timer_s(occurrence_ms - now_ms)
         if self._last_job_id in self._open_jobs:
             self._report(describe_overlap(self._store.function, self._last_job_id))

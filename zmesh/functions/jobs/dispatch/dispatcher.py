@@ -1,0 +1,277 @@
+"""``Dispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final, NamedTuple, NoReturn
+
+from zmesh.base.process.tasks import race
+from zmesh.functions.jobs.dispatch.job_queue import JobQueue
+from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
+from zmesh.functions.jobs.replay.attempt import WorkerContext
+from zmesh.functions.jobs.retry import watch_forever
+from zmesh.functions.jobs.workers.watchdog import QueueWatchdog
+from zmesh.state.protocol.kv_store import KeyValue
+
+LOAD_BATCH: Final = 2000  # jobs that are loaded without yielding to the event loop
+OFFER_S: Final = 1.0  # until a job that was not claimed is offered again
+MAX_OFFER_S: Final = 2.0  # with a long ``least_wait_s``; an early expiry only costs a failed claim
+ACTIVE_S: Final = 0.5  # For so long after a change, the queue does not count as idle.
+
+
+class _Session:
+    """What the dispatcher knows of one worker."""
+
+    def __init__(self, worker: str, number: int) -> None:
+        self.worker = worker
+        self.demand = Demand(number)
+        self.supply = Supply(number, 1)  # the next message
+        self.offered = 0
+        self.limit = 0
+        self.skipped = deque[str]()  # those of ``ReadyQueue.skipped`` that this worker can run
+
+
+class _OpenOffer(NamedTuple):
+    offer: Offer
+    session: _Session
+    expires_at: float
+
+
+class Dispatcher:
+    """Offers jobs in round-robin order to the workers that have free slots, and tells them when their jobs change.
+
+    An offer is only advice: the worker's claim checks the job and the limits in the store. So the dispatcher stores
+    nothing, and a second dispatcher or an outdated offer costs a failed claim at worst.
+    """
+
+    def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
+        self._name = name
+        self._store = context.store
+        self._keys = context.store.keys
+        self._channel = channel
+        self._watchdog = watchdog
+        self._loop = asyncio.get_running_loop()
+        self._queue = JobQueue(context)
+        self._ready = self._queue.ready
+        self._loaded = asyncio.Event()
+        self._revision = 0
+        self._changed_at = 0.0
+        self._sessions: dict[str, _Session] = {}  # by worker
+        self._available = OrderedDict[_Session, None]()  # those that accept an offer, the next one first
+        self._unsent: dict[_Session, None] = {}  # those whose next message is due
+        self._offers: dict[str, _OpenOffer] = {}  # by the id of the job, the oldest first
+        self._offer_s = min(context.store.runtime.with_min_wait(OFFER_S), MAX_OFFER_S)
+        self._has_offers = asyncio.Event()
+
+    async def run(self) -> None:
+        """Dispatch until cancelled. Raises the store's errors."""
+        watch = watch_forever(self._store.strong, self._keys.live, self._load, self._apply_changes)
+        try:
+            await race(watch, self._queue.run(self._loaded), self._dispatch_loop(), self._expiry_loop())
+        finally:
+            self._loaded.clear()
+            self._watchdog.update_declined({})
+
+    # -- the store -----------------------------------------------------------------------------------------------------
+
+    async def _load(self) -> None:
+        """Read the whole queue, because the watch has just started or has missed changes."""
+        self._loaded.clear()
+        self._notify_all()
+        entries, revision = await self._store.strong.items(self._keys.live, self._store.timeout_s)
+        present_keys = {entry.key for entry in entries}
+        known_keys = [*self._queue.other_keys, *(entry.key for entry in self._queue.jobs.values())]
+        self._apply([KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys])
+        entries.sort(key=self._load_order)
+        for first in range(0, len(entries), LOAD_BATCH):
+            self._apply(entries[first : first + LOAD_BATCH])
+            await asyncio.sleep(0)
+        self._revision = revision
+        self._loaded.set()
+        self._notify_all()
+
+    def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
+        """Workers come first, and jobs last: whether a job is free depends on all other keys."""
+        return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
+
+    def _apply_changes(self, changes: Sequence[KeyValue]) -> None:
+        self._apply(changes)
+        self._revision = max([self._revision, *(entry.mod_revision for entry in changes[-1:])])
+        self._changed_at = self._loop.time()
+        self._dispatch()
+
+    def _apply(self, changes: Sequence[KeyValue]) -> None:
+        keys = self._keys
+        for entry in changes:
+            if entry.key.startswith(keys.open):
+                self._apply_job(entry.key.removeprefix(keys.open), entry)
+                continue
+            self._queue.update_other(entry, is_initial=not self._revision)
+            if entry.key == keys.answered:
+                job_id = entry.value.decode(errors="replace")
+                session = self._holder_of(job_id)
+                if session is not None:
+                    session.supply.answered.append(job_id)
+                    self._unsent[session] = None
+            elif entry.key.startswith(keys.worker):
+                self._requeue(list(self._queue.declined))
+                session = self._sessions.get(entry.key.removeprefix(keys.worker))
+                if session is not None and not entry.version:
+                    self._end_session(session)
+                    self._channel.send(self._store.function, self._name, session.worker, Supply(session.demand.session))
+
+    def _apply_job(self, job_id: str, entry: KeyValue) -> None:
+        queue = self._queue
+        known = queue.jobs.get(job_id)
+        if known is not None and known.mod_revision >= entry.mod_revision:
+            return
+        if job_id in self._offers:
+            queue.release(self._offers.pop(job_id).offer)
+        session = self._holder_of(job_id)
+        was_declined = job_id in queue.declined
+        record = queue.update_job(job_id, entry)
+        if was_declined or job_id in queue.declined:
+            self._watchdog.update_declined(queue.declined)
+        if session is not None:
+            state = ClaimState.of(entry.mod_revision, record)
+            session.supply.claims[job_id] = state
+            # Other changes are nearly always the worker's own writes, so they wait for the next message.
+            if state.is_cancelled or queue.worker_by_job.get(job_id, session.worker) != session.worker:
+                self._unsent[session] = None
+
+    def _holder_of(self, job_id: str) -> _Session | None:
+        return self._sessions.get(self._queue.worker_by_job.get(job_id, ""))
+
+    # -- the workers ---------------------------------------------------------------------------------------------------
+
+    def receive(self, worker: str, demand: Demand) -> None:
+        if worker in self._sessions and self._sessions[worker].demand.session != demand.session:
+            self._end_session(self._sessions[worker])
+        if not demand.session:
+            return
+        if worker not in self._sessions:
+            self._sessions[worker] = _Session(worker, demand.session)
+            self._requeue(list(self._ready.skipped))
+        session = self._sessions[worker]
+        before = session.demand
+        session.demand = demand
+        if (before.deferred, before.dropped) != (demand.deferred, demand.dropped):
+            self._queue.dropped[worker] = demand.dropped
+            self._requeue([*before.deferred, *before.dropped, *demand.dropped])
+        for job_id, concurrency_key in reversed(demand.returned.items()):
+            if job_id in self._offers and self._offers[job_id].session is session:
+                self._withdraw(job_id, concurrency_key)
+        self._set_limit(session, demand.limit)
+        self._dispatch()
+
+    def _end_session(self, session: _Session) -> None:
+        del self._sessions[session.worker]
+        self._available.pop(session, None)
+        self._unsent.pop(session, None)
+        self._requeue(self._queue.dropped.pop(session.worker, ()))
+        for job_id in [job_id for job_id, each in reversed(self._offers.items()) if each.session is session]:
+            self._withdraw(job_id)
+
+    def _set_limit(self, session: _Session, limit: int) -> None:
+        session.limit = limit
+        self._unsent[session] = None
+        if limit > session.offered:
+            self._available[session] = None
+        else:
+            self._available.pop(session, None)
+
+    def _notify_all(self) -> None:
+        self._unsent = dict.fromkeys(self._sessions.values())
+        self._dispatch()
+
+    def _send(self, session: _Session) -> None:
+        queue = self._queue
+        supply = session.supply
+        session.supply = Supply(supply.session, supply.number + 1)
+        supply.demand = session.demand.number
+        supply.limit = session.limit
+        supply.queued = queue.length
+        has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
+        supply.has_ready_jobs = (bool(self._ready) or has_skipped) and queue.has_permit
+        supply.interval = queue.other_keys.get(self._keys.interval, b"")
+        if self._loaded.is_set():
+            supply.revision = self._revision
+            if not (self._offers or has_skipped) and self._loop.time() - self._changed_at > ACTIVE_S:
+                supply.idle_s = queue.idle_s()
+        self._channel.send(self._store.function, self._name, session.worker, supply)
+
+    # -- offers --------------------------------------------------------------------------------------------------------
+
+    async def _dispatch_loop(self) -> NoReturn:
+        while True:
+            await self._ready.wakeup.wait()
+            if self._ready.wakeup.is_set():
+                self._dispatch()
+
+    def _dispatch(self) -> None:
+        """Make all offers that are possible now, and send each worker at most one message."""
+        self._ready.wakeup.clear()
+        if self._loaded.is_set():
+            self._offer_skipped_jobs()
+            while self._available and self._ready and self._queue.has_permit:
+                self._offer_or_skip(self._ready.pop())
+        if self._name in self._sessions:  # The dispatcher's own worker sends no probes.
+            self._unsent[self._sessions[self._name]] = None
+        while self._unsent:
+            self._send(self._unsent.popitem()[0])
+
+    def _offer_skipped_jobs(self) -> None:
+        for session in [session for session in self._available if session.skipped]:
+            while session.skipped and session in self._available and self._queue.has_permit:
+                job_id = session.skipped.popleft()
+                if job_id in self._ready.skipped:
+                    del self._ready.skipped[job_id]
+                    self._offer_or_skip(job_id)
+
+    def _offer_or_skip(self, job_id: str) -> None:
+        if job_id in self._offers:
+            return
+        for session in self._available:
+            if self._can_run(session, job_id):
+                offer = self._queue.reserve(job_id)
+                self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_s)
+                self._has_offers.set()
+                session.supply.offers.append(offer)
+                session.offered += 1
+                self._available.move_to_end(session)
+                self._set_limit(session, session.limit)
+                return
+        self._ready.skipped[job_id] = None
+        for session in self._sessions.values():
+            if self._can_run(session, job_id):
+                session.skipped.append(job_id)
+
+    def _can_run(self, session: _Session, job_id: str) -> bool:
+        return job_id not in session.demand.deferred and self._queue.may_claim(session.worker, job_id)
+
+    def _withdraw(self, job_id: str, concurrency_key: str = "") -> None:
+        self._queue.release(self._offers.pop(job_id).offer, concurrency_key)
+        self._queue.requeue(job_id, at_front=True)
+
+    def _requeue(self, job_ids: Sequence[str]) -> None:
+        for job_id in reversed(job_ids):
+            self._queue.requeue(job_id, at_front=True)
+
+    async def _expiry_loop(self) -> NoReturn:
+        while True:
+            while not self._offers:
+                self._has_offers.clear()
+                await self._has_offers.wait()
+            await asyncio.sleep(next(iter(self._offers.values())).expires_at - self._loop.time() + 0.001)
+            now = self._loop.time()
+            expired = [job_id for job_id, each in self._offers.items() if each.expires_at <= now]
+            for job_id in reversed(expired):
+                self._withdraw(job_id)
+            if expired:
+                # All workers must ask again, or the job could wait for one stalled worker after another.
+                for session in list(self._available):
+                    self._set_limit(session, session.offered)
+                self._dispatch()

@@ -1,0 +1,155 @@
+"""``JobQueue``: the dispatcher's copy of a function's unfinished jobs, and what each of them waits for."""
+
+from __future__ import annotations
+
+import asyncio
+
+from zmesh.base.process.tasks import race
+from zmesh.functions.jobs.dispatch.delay_queue import DelayQueue
+from zmesh.functions.jobs.dispatch.key_limiter import KeyLimiter
+from zmesh.functions.jobs.dispatch.messages import Offer
+from zmesh.functions.jobs.dispatch.rate_limiter import RateLimiter
+from zmesh.functions.jobs.dispatch.ready_queue import ReadyQueue
+from zmesh.functions.jobs.dispatch.scheduler import Scheduler
+from zmesh.functions.jobs.records import JobRecord, read_record
+from zmesh.functions.jobs.replay.attempt import WorkerContext
+from zmesh.state.protocol.kv_store import KeyValue
+
+
+class JobQueue:
+    """Moves each free job through its delay, its concurrency key, the ready queue and the rate limit.
+
+    A job is free if nobody has claimed it, or if the worker that has is no longer registered or has dropped it. The
+    dispatcher passes on what its watch delivers.
+    """
+
+    def __init__(self, context: WorkerContext) -> None:
+        store = context.store
+        settings = context.settings
+        self.jobs: dict[str, KeyValue] = {}  # by id
+        self.other_keys: dict[str, bytes] = {}
+        self.workers: set[str] = set()
+        self.worker_by_job: dict[str, str] = {}
+        self.declined: dict[str, JobRecord] = {}  # by id
+        self.dropped: dict[str, tuple[str, ...]] = {}  # by worker: see ``Demand``
+        self.ready = ReadyQueue()
+        self._keys = store.keys
+        self._wall_ms = store.runtime.wall_ms
+        self._delayed = DelayQueue(self._wall_ms, self.requeue)
+        self._scheduler = Scheduler(settings.fingerprint, store, settings.cron, self.jobs)
+        self._key_limiter: KeyLimiter | None = None
+        if settings.key_limit is not None:
+            self._key_limiter = KeyLimiter(store, context.server.signature, settings.key_limit, self.ready)
+        self._rate_limiter: RateLimiter | None = None
+        if settings.rate_limit is not None:
+            self._rate_limiter = RateLimiter(store, settings.rate_limit, self.workers, self.ready.wakeup)
+
+    async def run(self, loaded: asyncio.Event) -> None:
+        try:
+            await race(self._scheduler.run(loaded), *([self._key_limiter.run()] if self._key_limiter else []))
+        finally:
+            self._delayed.close()
+            if self._rate_limiter is not None:
+                self._rate_limiter.close()
+
+    @property
+    def length(self) -> int:
+        return max(0, len(self.jobs) - len(self.worker_by_job) - len(self._delayed))
+
+    @property
+    def has_permit(self) -> bool:
+        return self._rate_limiter is None or self._rate_limiter.has_permit
+
+    def idle_s(self) -> float:
+        """For how long no job can start, unless the store changes."""
+        if self.ready or (self._key_limiter is not None and self._key_limiter.is_reading):
+            return 0.0
+        return max(0.0, (min(self._delayed.next_ms, self._scheduler.next_ms) - self._wall_ms()) / 1000)
+
+    def update_job(self, job_id: str, entry: KeyValue) -> JobRecord | None:
+        if entry.version:
+            self.jobs[job_id] = entry
+        else:
+            self.jobs.pop(job_id, None)
+            self._scheduler.note_end(job_id)
+        return self.requeue(job_id)
+
+    def update_other(self, entry: KeyValue, *, is_initial: bool) -> None:
+        """Apply a key of a worker, of the schedule or of a limit."""
+        keys = self._keys
+        if entry.version:
+            self.other_keys[entry.key] = entry.value
+        else:
+            self.other_keys.pop(entry.key, None)
+        if entry.key.startswith(keys.worker):
+            self._update_worker(entry.key.removeprefix(keys.worker), is_registered=bool(entry.version))
+        elif entry.key.startswith(keys.schedule):
+            self._scheduler.update(entry)
+        elif self._rate_limiter is not None and entry.key.startswith(keys.permit):
+            self._rate_limiter.update(entry, is_initial=is_initial)
+        elif self._key_limiter is not None and entry.key.startswith(keys.gate):
+            self._key_limiter.update_gate(entry)
+        elif self._key_limiter is not None and entry.key.startswith(keys.hold):
+            self._key_limiter.update_hold(entry)
+
+    def _update_worker(self, name: str, *, is_registered: bool) -> None:
+        if is_registered:
+            self.workers.add(name)
+        else:
+            self.workers.discard(name)
+            if self._rate_limiter is not None:
+                self._rate_limiter.note_departure(name)
+        # Each job goes to the front, so the oldest is requeued last.
+        for job_id in [job_id for job_id, worker in reversed(self.worker_by_job.items()) if worker == name]:
+            self.requeue(job_id)
+
+    def requeue(self, job_id: str, *, at_front: bool = False) -> JobRecord | None:
+        """Record which worker has a job, and queue the job if none has. Returns its record."""
+        self.ready.discard(job_id)
+        self._delayed.discard(job_id)
+        self.worker_by_job.pop(job_id, None)
+        self.declined.pop(job_id, None)
+        entry = self.jobs.get(job_id)
+        record = None if entry is None else read_record(entry.value)
+        if self._key_limiter is not None:
+            self._key_limiter.update_job(job_id, record)
+        if entry is None or record is None:
+            return None
+        if record.worker:
+            self.worker_by_job[job_id] = record.worker
+            if record.worker in self.workers and job_id not in self.dropped.get(record.worker, ()):
+                return record
+        elif record.is_declined:
+            self.declined[job_id] = record
+            if self.workers.issubset(record.declined_by):
+                return record
+        elif record.wakes_ms and record.wakes_ms > self._wall_ms():
+            self._delayed.add(job_id, record.wakes_ms, entry.create_revision)
+            return record
+        at_front = at_front or record.starts > 0  # A job that has started once goes before new ones.
+        if self._key_limiter is None:
+            self.ready.add(job_id, at_front=at_front, priority=record.priority)
+        else:
+            self._key_limiter.add(job_id, entry.create_revision, record, at_front=at_front)
+        return record
+
+    def may_claim(self, worker: str, job_id: str) -> bool:
+        """Whether a free job is for this worker. Only the worker that has dropped a job can claim it again."""
+        holder = self.worker_by_job.get(job_id)
+        if holder in self.workers:
+            return holder == worker
+        return job_id not in self.declined or worker not in self.declined[job_id].declined_by
+
+    def reserve(self, job_id: str) -> Offer:
+        """Reserve the limits for a ready job. This needs ``has_permit``, and ``release`` must follow."""
+        entry = self.jobs[job_id]
+        permit = None if self._rate_limiter is None else self._rate_limiter.reserve()
+        key, gate_below = ("", 0) if self._key_limiter is None else self._key_limiter.terms_of(job_id)
+        return Offer(job_id, entry.value, entry.mod_revision, permit, key, gate_below)
+
+    def release(self, offer: Offer, concurrency_key: str = "") -> None:
+        """End an offer. ``concurrency_key`` is from a worker whose code can decode arguments that this one cannot."""
+        if self._rate_limiter is not None and offer.permit is not None:
+            self._rate_limiter.release(*offer.permit)
+        if self._key_limiter is not None and concurrency_key:
+            self._key_limiter.learn(offer.job_id, concurrency_key)

@@ -1,0 +1,38 @@
+"""``ReadyQueue``: the order in which the free jobs of a function are offered."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+
+from zmesh.base.model import MessagePriority
+
+
+class ReadyQueue:
+    """The ids of the jobs that could start now: by priority, and then first in, first out."""
+
+    def __init__(self) -> None:
+        self.wakeup = asyncio.Event()  # set whenever a job is added
+        # These jobs have had their turn, but no worker with a free slot could run them.
+        self.skipped: dict[str, None] = {}
+        self._levels: dict[int, OrderedDict[str, None]] = {each: OrderedDict() for each in reversed(MessagePriority)}
+
+    def __bool__(self) -> bool:
+        return any(self._levels.values())
+
+    def add(self, job_id: str, *, at_front: bool, priority: int = MessagePriority.NORMAL) -> None:
+        """The job must not be in the queue."""
+        level = self._levels[priority]
+        level[job_id] = None
+        if at_front:
+            level.move_to_end(job_id, last=False)
+        self.wakeup.set()
+
+    def discard(self, job_id: str) -> None:
+        self.skipped.pop(job_id, None)
+        for level in self._levels.values():
+            level.pop(job_id, None)
+
+    def pop(self) -> str:
+        """Remove the next job, and return its id. The queue must not be empty."""
+        return next(filter(None, self._levels.values())).popitem(last=False)[0]

@@ -1,0 +1,87 @@
+"""``HeldLimits``: acquires the permit and the concurrency key of an offer, and releases them afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NoReturn
+
+import msgspec
+
+from zmesh.coordinator.retry import retry_until_available
+from zmesh.functions.jobs.dispatch.key_limiter import GATE_DIGITS
+from zmesh.functions.jobs.dispatch.messages import Offer
+from zmesh.functions.jobs.dispatch.rate_limiter import RatePermit
+from zmesh.functions.jobs.records import unchanged
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, delete_all
+from zmesh.functions.jobs.store import JobStore
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Put, Relation, Txn
+
+
+class HeldLimits:
+    """A worker's writes for the mesh-wide limits. ``RateLimiter`` and ``KeyLimiter`` explain the keys."""
+
+    def __init__(self, worker: str, store: JobStore) -> None:
+        self._worker = worker
+        self._store = store
+        self._permits: dict[str, Put] = {}  # by the id of the job
+        self._holds: dict[str, str] = {}  # likewise
+        self._permit_returns: list[Txn] = []
+        self._stale_holds: list[str] = []
+        self._wakeup = asyncio.Event()
+
+    def acquire(self, offer: Offer, lease: int) -> Txn:
+        """What the claim of an offer adds to its transaction."""
+        keys = self._store.keys
+        conditions = []
+        writes = []
+        if offer.permit is not None:
+            number, revision = offer.permit
+            permit = self._put_permit(f"{keys.permit}{number}", self._worker)
+            self._permits[offer.job_id] = permit
+            conditions.append(unchanged(permit.key, revision))
+            writes.append(permit)
+        if offer.concurrency_key:
+            hold = f"{keys.hold}{offer.concurrency_key} {offer.revision} {lease}/{offer.job_id}"
+            self._holds[offer.job_id] = hold
+            writes.append(Put(hold, self._worker.encode(), lease))
+        if offer.gate_below:  # The gate is written last, so whoever sees it has seen the claim.
+            gate = keys.gate + offer.concurrency_key[:GATE_DIGITS]
+            conditions.append(Compare(gate, CompareTarget.VERSION, Relation.LESS, offer.gate_below))
+            writes.append(Put(gate, b""))
+        return Txn(tuple(conditions), tuple(writes))
+
+    def forget(self, job_id: str) -> None:
+        """The claim has certainly written nothing."""
+        self._permits.pop(job_id, None)
+        self._holds.pop(job_id, None)
+
+    def release_permit(self, job_id: str) -> None:
+        """The job has started, or will not start. Further calls do nothing."""
+        permit = self._permits.pop(job_id, None)
+        if permit is not None:
+            is_held = Compare(permit.key, CompareTarget.VALUE, Relation.EQUAL, permit.value)
+            self._permit_returns.append(Txn((is_held,), (self._put_permit(permit.key, ""),)))
+            self._wakeup.set()
+
+    def release_hold(self, job_id: str) -> None:
+        """No task and no thread of the job runs on this worker any more."""
+        if job_id in self._holds:
+            self._stale_holds.append(self._holds.pop(job_id))
+            self._wakeup.set()
+
+    async def run(self) -> NoReturn:
+        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        strong = self._store.strong
+        while True:
+            await self._wakeup.wait()
+            self._wakeup.clear()
+            returns = [retry_until_available(strong.transact, txn, STORE_TIMEOUT_S) for txn in self._permit_returns]
+            writes = asyncio.gather(delete_all(strong, self._stale_holds), *returns, return_exceptions=True)
+            self._permit_returns = []
+            self._stale_holds = []
+            for outcome in await writes:
+                if isinstance(outcome, BaseException):
+                    raise outcome
+
+    def _put_permit(self, key: str, worker: str) -> Put:
+        return Put(key, msgspec.msgpack.encode(RatePermit(worker, self._store.runtime.wall_ms())))
