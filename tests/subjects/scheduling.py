@@ -3,19 +3,30 @@
 import asyncio
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from itertools import count, pairwise
+from typing import ClassVar
 
 from msgspec.structs import replace
 
 import zmesh
 from tests.subjects.work import LEAVE_S, Leaver, WorkSubject
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.testing.scenario import Draw, names_of
+from zmesh.functions.jobs.records import JobKeys
+from zmesh.node.network import node_of
+from zmesh.testing.scenario import KINDS, Draw, names_of
 
 INTERVAL_S = 2
 RATE = 3  # in that interval
 PER_KEY = 2
 CALM_RUNS = 3
+LARGE_BYTES = 600_000  # A value of this size is stored in chunks.
+DISPATCHER_FAULTS = {
+    "kill_dispatcher": KINDS["kill"],
+    "cut_dispatcher": KINDS["partition"],
+    "block_dispatcher": KINDS["pause"],
+    "drain_dispatcher": WorkSubject.kinds["maintain"],
+}
 
 
 class ConcurrencyChecker:
@@ -82,6 +93,7 @@ class SchedulingProcess(Leaver):
     def __init__(self, host, checker):
         super().__init__(host, self._work)
         self._checker = checker
+        self.election = 0, ""  # the revision and the node of the latest dispatcher that this process has read
         self._random = host.random("scheduling")
 
     async def _work(self, place):
@@ -113,7 +125,7 @@ class SchedulingProcess(Leaver):
         concurrency_key="customer",
         concurrency_per_key=PER_KEY,
     )
-    async def sync(self, context: zmesh.Context, customer: str) -> None:
+    async def sync(self, context: zmesh.Context, customer: str, document: bytes) -> bytes:
         async def pause(longest_s: float) -> None:
             is_hung = not self._checker.is_calm and self._random.random() < 0.05
             await asyncio.sleep(1e6 if is_hung else self._random.uniform(0.0, longest_s))
@@ -123,6 +135,9 @@ class SchedulingProcess(Leaver):
         self._checker.keys.enter(self.host, customer, context.job_id)
         await context.step(pause, 3.0)
         self._checker.keys.leave(customer, context.job_id)
+        if document not in (b"", customer.encode() * LARGE_BYTES):
+            self.host.world.fail(self.host, f"the arguments of {context.job_id} are damaged")
+        return document
 
     async def _use(self, network):
         checker = self._checker
@@ -133,9 +148,21 @@ class SchedulingProcess(Leaver):
                 else:
                     priority = self._random.choice(list(zmesh.MessagePriority))
                     remote = network.remote(self.sync, priority=priority, delay_s=self._random.choice((0, 0, 1.5)))
-                    job = await remote.spawn_as(f"job-{next(checker.numbers)}", self._random.choice("aab"))
+                    customer = self._random.choice("aab")
+                    document = customer.encode() * LARGE_BYTES if self._random.random() < 0.1 else b""
+                    job = await remote.spawn_as(f"job-{next(checker.numbers)}", customer, document)
                     checker.accepted.append(job.id)
+                    entries, _ = await node_of(network).state_host.strong.client.items(JobKeys("sync").dispatcher, 1.0)
+                    for entry in entries:
+                        self.election = entry.mod_revision, entry.value.decode().split()[0]
             await asyncio.sleep(self._random.uniform(0.5, 3.5))
+
+
+def at_dispatcher(begin, world, fault):
+    """Begin a fault at the dispatcher, or at the host that was drawn if no dispatcher is known."""
+    elections = [host.process.election for host in world.hosts.values() if host.process is not None]
+    _, name = max(elections, default=(0, ""))
+    return begin(world, replace(fault, hosts=(name,)) if name else fault)
 
 
 class SchedulingSubject(WorkSubject):
@@ -146,8 +173,16 @@ class SchedulingSubject(WorkSubject):
         subject="scheduling",
         nodes=3,
         settle_s=150.0,  # a lease that nobody can revoke, and a clock that was stepped back several times
-        draws=(*WorkSubject.settings.draws, Draw("pause", 1, (8.0, 14.0))),
+        draws=(
+            *WorkSubject.settings.draws,
+            Draw("pause", 1, (8.0, 14.0)),
+            *(Draw(kind, 1, (0.5, 8.0)) for kind in DISPATCHER_FAULTS),
+        ),
     )
+    kinds: ClassVar = {
+        **WorkSubject.kinds,
+        **{kind: partial(at_dispatcher, begin) for kind, begin in DISPATCHER_FAULTS.items()},
+    }
 
     def build(self):
         self.checker = SchedulingChecker()

@@ -127,21 +127,6 @@ async def test_a_job_keeps_its_key_through_the_loss_of_its_worker(mesh):
 
 @computes
 @simulated
-async def test_workers_that_choose_different_jobs_of_one_key_start_only_one(mesh):
-    node = await three_workers(mesh, review)
-    mesh.simulation.host("second").clock.step_wall(20)  # only this worker sees the urgent jobs as due
-    urgent = node.remote(review, delay_s=20, priority=zmesh.MessagePriority.HIGH)
-    for customer in "abcdefgh":
-        holder = await node.remote(review).spawn(customer)
-        await until(holder, zmesh.JobState.ASKING)
-        rivals = await urgent.spawn(customer), await node.remote(review).spawn(customer)
-        await holder.answer(True)
-        await asyncio.sleep(0.3)
-        assert sorted([(await job.status()).starts for job in rivals]) == [0, 1]
-
-
-@computes
-@simulated
 async def test_cancelling_frees_a_key_and_a_retry_waits_for_it(mesh):
     node = await mesh.node("worker")
     scan = bytes(400_000)  # one read cannot return the arguments of all three

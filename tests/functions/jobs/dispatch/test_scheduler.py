@@ -33,9 +33,11 @@ def overdue(node):
 @simulated
 async def test_each_occurrence_starts_once_with_several_workers_and_a_crash(mesh):
     runs = asyncio.Queue()
-    node = await serving(mesh, scheduled(runs, timezone="Asia/Tokyo"))
+    node = await mesh.node("worker")
+    await node.state.strong("created").put(b"")
+    other = mesh.program("other", lambda network: network.serve(scheduled(runs, timezone="Asia/Tokyo")))
     seen = [await runs.get()]
-    other = mesh.program("other", lambda network: network.serve(scheduled(asyncio.Queue(), timezone="Asia/Tokyo")))
+    await node.serve(scheduled(asyncio.Queue(), timezone="Asia/Tokyo"))
     await asyncio.sleep(6.5)
     other.kill()
     await asyncio.sleep(4)

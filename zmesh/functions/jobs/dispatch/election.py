@@ -152,23 +152,29 @@ class DispatcherElection:
         """Probe a silent dispatcher while the queue is in use. An idle queue needs neither timers nor messages."""
         client = self._client
         clock = asyncio.get_running_loop().time
+        woke_at = clock()
         while True:
-            began = clock()
             interval_s = PROBE_S * self._rank()
-            while (silent_s := clock() - max(began, client.replied_at)) < interval_s:
-                await asyncio.sleep(interval_s - silent_s + 0.001)
+            replied_at = client.replied_at
+            await asyncio.sleep(max(woke_at, replied_at) + interval_s - clock())
+            if client.replied_at != replied_at:
+                continue
             client.ask()
             await client.replied.wait()
             idle_s = client.latest.idle_s
             if idle_s > interval_s:
                 with suppress(TimeoutError, NetworkError):
                     async with asyncio.timeout(None if idle_s == inf else idle_s):
-                        try:
-                            await self._wait_for_change(client.latest.revision)
-                        except ChangesGone:
-                            revision = await self._store_revision()
-                            client.ask()
-                            await self._wait_for_change(revision)
+                        await self._wait_while_idle()
+                woke_at = clock()
+
+    async def _wait_while_idle(self) -> None:
+        try:
+            await self._wait_for_change(self._client.latest.revision)
+        except ChangesGone:  # The store has been busy with other keys, so a probe must cover the time until now.
+            revision = await self._store_revision()
+            self._client.ask()
+            await self._wait_for_change(revision)
 
     async def _wait_for_change(self, revision: int) -> None:
         async with aclosing(self._strong.watch_promptly(self._queue_prefix, revision + 1)) as batches:
