@@ -26,6 +26,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
 SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
 LOG_STREAM: Final = -1  # Raft's entries and snapshots; the stream of a watch is its number
+JOBS_STREAM: Final = -2
 
 
 class Service(enum.IntEnum):

@@ -1,7 +1,7 @@
 """One worker dispatches a function's jobs, and nothing that happens to it keeps the others waiting for long."""
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -61,10 +61,14 @@ async def workers_of(mesh, function, names="abc"):
     return store, *workers
 
 
-@contextmanager
-def tapped(node, *, loses=None):
+async def state_host_of(node):
+    return await node.call(lambda: node_of(node.network).state_host)
+
+
+@asynccontextmanager
+async def tapped(node, *, loses=None):
     """Collect the messages that a node sends about jobs and to the store, and lose those of one service."""
-    channel = node_of(node.network).state_host.channel
+    channel = (await state_host_of(node)).channel
     send = channel.send
     sent = []
 
@@ -95,7 +99,7 @@ async def test_workers_take_turns_without_a_failed_claim_and_are_then_silent(mes
     assert after.commit_index - before.commit_index <= 20 * writes + 2
     assert min(map(work.started.count, "abc")) >= 6
     await asyncio.sleep(6.0)
-    with tapped(a) as from_dispatcher, tapped(b) as from_worker:
+    async with tapped(a) as from_dispatcher, tapped(b) as from_worker:
         await asyncio.sleep(10.0)
     assert from_dispatcher + from_worker == []
 
@@ -149,19 +153,18 @@ async def test_job_waits_for_only_one_of_several_stalled_workers(mesh):
 async def test_worker_learns_of_a_cancellation_and_an_answer(mesh, fault, within_s):
     work = Work()
     store, a, _ = await workers_of(mesh, work.function, "ab")
-    await spawn(store, work.function, 1e6)
+    first = await spawn(store, work.function, 1e6)
     answered = await spawn(store, work.function, None)
     cancelled = await spawn(store, work.function, None)
     await asyncio.sleep(4.0)
     assert sorted(work.started) == ["a", "b", "b"]
-    if fault in ("kill", "pause"):
-        getattr(mesh, fault)("a")
-    with tapped(a, loses=Service.JOBS if fault == "lost messages" else None):
+    async with tapped(a, loses=Service.JOBS if fault == "lost messages" else None):
+        if fault in ("kill", "pause"):
+            getattr(mesh, fault)("a")
         answering = store.call(answered.answer, True)
         await store.call(cancelled.cancel)
         await asyncio.sleep(0.05)
-    if fault == "kill":  # The first job would take the only slot.
-        await store.call(store.network.jobs.cancel_all, function="work", state=JobState.RUNNING)
+    await store.call(first.cancel)  # After a crash, this job would take the only slot.
     await mesh.until(lambda: cancelled.id in work.cancelled, within_s)
     assert await store.call(answered.result, 0.1) == "b"
     await answering
@@ -174,8 +177,8 @@ async def test_worker_that_was_presumed_dead_stops_the_job_that_it_has_lost(mesh
     store, _, _ = await workers_of(mesh, work.function, "ab")
     await spawn(store, work.function)
     job = await spawn(store, work.function, 1e6)
-    assert (await until(store, job, JobState.RUNNING)).node == "b"
-    strong = node_of(store.network).state_host.strong.client
+    await mesh.until(lambda: work.started == ["a", "b"], 1.0)
+    strong = (await state_host_of(store)).strong.client
     (entry,), _ = await store.call(strong.items, JobKeys("work").worker + "b ", 5.0)
     with mesh.paused("b"):
         await store.call(strong.revoke, entry.lease, 5.0)
@@ -188,7 +191,7 @@ async def test_worker_that_was_presumed_dead_stops_the_job_that_it_has_lost(mesh
 async def test_dispatcher_that_replies_but_has_lost_the_store_is_replaced(mesh):
     work = Work()
     store, a, _ = await workers_of(mesh, work.function, "ab")
-    node_of(a.network).state_host.channel.listen(Service.STRONG, lambda _node, _payload: None)
+    (await state_host_of(a)).channel.listen(Service.STRONG, lambda _node, _payload: None)
     assert await store.call((await spawn(store, work.function)).result, 3.0) == "b"
 
 
@@ -198,7 +201,7 @@ async def test_dispatcher_that_replies_but_has_lost_the_store_is_replaced(mesh):
 async def test_workers_that_cannot_reach_each_other_keep_the_limits_and_change_roles_once(mesh, limit):
     work = Work(**limit)
     store, a, _ = await workers_of(mesh, work.function, "ab")
-    with tapped(a, loses=Service.JOBS):
+    async with tapped(a, loses=Service.JOBS):
         await spawn(store, work.function)
         await asyncio.sleep(6.0)
         # The dispatchers choose different jobs, because only one of them sees the urgent ones as due.
@@ -226,7 +229,7 @@ async def test_former_dispatcher_stops_watching_the_queue_after_two_minutes(mesh
         await asyncio.sleep(wait_s)
         await store.call(later.spawn)  # This ends the watch with which a worker waits for an idle queue.
         await asyncio.sleep(0.1)
-        with tapped(store) as sent:
+        async with tapped(store) as sent:
             await store.call(later.spawn)
             await asyncio.sleep(0.1)
         assert {node_id for node_id, service, _ in sent if service is Service.STRONG} == watchers

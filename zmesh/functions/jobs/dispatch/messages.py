@@ -14,9 +14,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.functions.jobs.records import JobRecord
 from zmesh.functions.jobs.status import JobState
 from zmesh.security.policy.enforcer import AccessControl
-from zmesh.state.channel import Channel, Service
-
-STREAM: Final = -1  # This keeps the messages in order. The Raft store's streams have positive numbers.
+from zmesh.state.channel import JOBS_STREAM, Channel, Service
 
 
 class Offer(Struct, array_like=True, frozen=True, gc=False):
@@ -102,7 +100,7 @@ class DispatchChannel:
         is_remote = node_id != sender.partition(" ")[0]
         if is_remote and self._processes.is_up(worker.rpartition(" ")[0]) and self._access.may_offer(node_id, function):
             payload = msgspec.msgpack.encode((function, sender.partition(" ")[2], worker, message))
-            self._channel.send(node_id, Service.JOBS, payload, is_urgent=True, stream=STREAM)
+            self._channel.send(node_id, Service.JOBS, payload, is_urgent=True, stream=JOBS_STREAM)
 
     def _receive(self, node_id: str, payload: bytes) -> None:
         try:
