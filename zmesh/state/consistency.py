@@ -403,12 +403,11 @@ class Strong:
         return found
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        while True:
-            found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
-            if isinstance(found, int) or not found.items:
-                return None
-            if item := await self._store.load(found.items[0], timeout_s):
-                return self._state_of((ReadResult((item,), more=False), writer))
+        found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
+        if isinstance(found, int) or not found.items:
+            return None
+        item = await self._store.load(found.items[0], timeout_s) or await self._store.value(key, timeout_s)
+        return None if item is None else self._state_of((ReadResult((item,), more=False), writer))
 
     async def delete(self, key: str, timeout_s: float) -> None:
         await self._store.transact(Txn((), (Delete(key), Delete(f"{WRITER_PREFIX}{key}"))), timeout_s)

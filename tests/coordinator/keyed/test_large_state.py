@@ -18,6 +18,7 @@ from tests.support.meshes import simulated
 from zmesh.security.crypto.sealing import MAGIC
 from zmesh.state.large_values import collect_chunks
 from zmesh.state.protocol.kv_store import Delete, Get, Put, Range, Txn
+from zmesh.testing import Delay, Rule
 
 pytestmark = pytest.mark.computes
 OTHER = IMAGE[::-1]
@@ -102,6 +103,21 @@ async def test_every_kind_of_reader_gets_whole_values_during_overwrites(mesh):
     assert {items[state.key], found.data, *values} <= {IMAGE, OTHER}
     assert await store_of(host).load(replaced, 5.0) is None
     assert await watched(revision) == OTHER
+
+
+@simulated
+async def test_a_reader_that_every_overwrite_overtakes_ends_at_its_timeout(mesh):
+    state = await state_on(await mesh.node("host"))
+    shared = (await mesh.node("reader", client=True)).state
+    await state.put(IMAGE * 2)
+    assert await shared.strong(state.key).get() == IMAGE * 2
+    with mesh.simulation.rules(Rule(delay=Delay.fixed(0.1))):
+        reading = asyncio.ensure_future(shared.strong(state.key, timeout_s=2).get())
+        while not reading.done():
+            await state.put(IMAGE * 2)
+            await asyncio.sleep(0.5)
+    with pytest.raises(zmesh.MinorityPartition, match="changes faster than it can be read"):
+        await reading
 
 
 @simulated

@@ -176,6 +176,17 @@ async def test_large_json_arguments_must_be_an_object_even_without_a_worker(mesh
 
 
 @simulated
+async def test_a_caller_sends_its_arguments_once_and_gets_no_chunk_for_a_listing(mesh):
+    worker = await serving(mesh, edit)
+    caller = await mesh.node("caller", client=True)
+    job = await caller.remote(edit).spawn(IMAGE)
+    await until(job, JobState.ASKING)
+    assert len(await job.steps()) == len(await caller.jobs.list()) == 1
+    assert len(IMAGE) < caller.statistics().bytes_sent < 1.05 * len(IMAGE)
+    assert worker.statistics().bytes_sent < 0.05 * len(IMAGE)
+
+
+@simulated
 async def test_spawns_with_one_id_leave_one_copy(mesh):
     node = await mesh.node("desk")
     await asyncio.gather(*(node.remote(keep).spawn_as("cat", IMAGE) for _ in range(3)))

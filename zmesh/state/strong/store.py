@@ -217,10 +217,13 @@ class StrongStore(ABC):
 
     async def value(self, key: str, timeout_s: float) -> KeyValue | None:
         """A key with its whole value and its revisions, or None."""
+        deadline = self.clock() + timeout_s
         while (stored := await self._stored(key, timeout_s)) is not None:
             item = await self.load(stored, timeout_s)
             if item is not None:
                 return item
+            if self.clock() >= deadline:
+                raise MinorityPartition(f"the large value of {key!r} changes faster than it can be read: try again")
         return None
 
     async def load(self, item: KeyValue, timeout_s: float) -> KeyValue | None:
