@@ -24,7 +24,7 @@ import zmesh
 from harness.mesh import config_of, timed
 from harness.runner import RUN_S, START_S, Channel, Job, Process, Role, Stopwatch, latency_values, run_on_loop
 from zmesh.state.api.strong_keys import Transaction
-from zmesh.state.protocol.raft import RaftStatus
+from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
 
 VOTERS = 3

@@ -26,7 +26,7 @@ from zmesh.state.protocol.kv_store import (
     SessionCommand,
     Txn,
 )
-from zmesh.state.protocol.raft import Configuration, SnapshotPoint
+from zmesh.state.protocol.raft.messages import Configuration, SnapshotPoint
 from zmesh.state.strong.disk import ReplicaFile
 from zmesh.state.value_references import ValueReference
 from zmesh.testing import inspect_node

@@ -11,7 +11,7 @@ import pytest
 from zmesh.base.records import NodeRecord, RelayAddress, StrongPart, VoterPreference
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.state.protocol.kv_store import Put, Txn
-from zmesh.state.protocol.raft import Configuration
+from zmesh.state.protocol.raft.messages import Configuration
 from zmesh.state.strong.access_check import needs_of
 from zmesh.state.strong.voters import (
     CHOICE_PREFIX,

@@ -11,16 +11,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.state.protocol.kv_codec import encode_raft
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.leader import ChangeResult
+from zmesh.state.protocol.raft.messages import (
     Apply,
-    ChangeResult,
     Compact,
     Configuration,
     EntryKind,
     HardState,
     InstallSnapshot,
     Persist,
-    Raft,
     RaftEffect,
     RaftMessage,
     RaftSettings,
@@ -41,6 +40,7 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
+from zmesh.state.protocol.raft.node import Raft
 from zmesh.testing.conditions import between
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of, rest_of
 from zmesh.testing.storage import CommitLog, Crash, Record

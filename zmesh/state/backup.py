@@ -42,7 +42,7 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
-from zmesh.state.protocol.raft import Configuration, EntryKind
+from zmesh.state.protocol.raft.messages import Configuration, EntryKind
 from zmesh.state.protocol.recovery import leaped, replay
 from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog

@@ -45,7 +45,7 @@ from zmesh.state.consistency import (
     encode_causes_in_frames,
 )
 from zmesh.state.protocol.crdt import ItemKind
-from zmesh.state.protocol.raft import RaftSettings
+from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.storage import StateHome
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.service import Announce, StrongService

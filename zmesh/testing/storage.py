@@ -22,7 +22,7 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy_codec import encode_context
 from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
 from zmesh.state.protocol.kv_store import KeyValueStore
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     LOG_START,
     Configuration,
     EntryKind,

@@ -26,7 +26,7 @@ from tests.support import PROGRAMS
 from tests.support.processes import start
 from tests.support.real_meshes import PATIENCE_S, POLL_S, Mesh, in_loop, node_of, until
 from zmesh import ConsistencyLevel
-from zmesh.state.protocol.raft import RaftStatus
+from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.voters import VoterSettings
 from zmesh.testing import inspect_node
 

@@ -14,7 +14,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.state.api.strong_keys import StrongValue
-from zmesh.state.protocol.raft import RaftSettings
+from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.strong.disk import ReplicaFile
 from zmesh.state.strong.voters import VoterPlanner
 

@@ -34,8 +34,7 @@ from zmesh.state.protocol.kv_store import (
     SessionCommand,
     Txn,
 )
-from zmesh.state.protocol.raft import Append, Configuration, EntryKind, RaftMessage
-from zmesh.state.protocol.raft.messages import NodeName
+from zmesh.state.protocol.raft.messages import Append, Configuration, EntryKind, NodeName, RaftMessage
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable
 
 T = TypeVar("T")

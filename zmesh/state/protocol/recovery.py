@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from zmesh.errors import UsageError
 from zmesh.state.protocol.kv_codec import decode_command
 from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
-from zmesh.state.protocol.raft import EntryKind
+from zmesh.state.protocol.raft.messages import EntryKind
 
 ORIGIN_BYTES: Final = 16  # the id of a group that was founded, or restored from a backup
 TIME_BYTES: Final = 8

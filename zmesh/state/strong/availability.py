@@ -14,7 +14,7 @@ from zmesh.errors import KeystoreError, MinorityPartition
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
-from zmesh.state.protocol.raft import RaftStatus
+from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.placement import PlacementCache
 

@@ -26,7 +26,8 @@ from zmesh.security.crypto.keys import FileLock, explained, is_there, read_priva
 from zmesh.security.keystore import NodeStore, StateFiles
 from zmesh.state.protocol.kv_codec import decode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.log import Log
+from zmesh.state.protocol.raft.messages import (
     LOG_START,
     Configuration,
     EntryBatch,
@@ -39,7 +40,6 @@ from zmesh.state.protocol.raft import (
     StoredState,
     StorePiece,
 )
-from zmesh.state.protocol.raft.log import Log
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
 from zmesh.state.value_references import (
     PieceBatch,

@@ -15,7 +15,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError
 from zmesh.state.protocol.kv_codec import with_histories
-from zmesh.state.protocol.raft import RaftLogEnd
+from zmesh.state.protocol.raft.messages import RaftLogEnd
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
 from zmesh.state.strong.disk import ReplicaStorage
 from zmesh.state.strong.replica import RaftReplica

@@ -75,14 +75,13 @@ from zmesh.state.protocol.kv_store import (
     Watchers,
     load_snapshot,
 )
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     Apply,
     Compact,
     EntryBatch,
     EntryKind,
     InstallSnapshot,
     Persist,
-    Raft,
     RaftEffect,
     RaftMessage,
     RaftSettings,
@@ -99,6 +98,7 @@ from zmesh.state.protocol.raft import (
     VoteRequest,
     count_entries,
 )
+from zmesh.state.protocol.raft.node import Raft
 from zmesh.state.protocol.recovery import replay
 from zmesh.state.strong.disk import ReplicaDisk
 from zmesh.state.strong.voters import VOTERS_PREFIX

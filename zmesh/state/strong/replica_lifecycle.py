@@ -30,7 +30,7 @@ from zmesh.state.protocol.kv_codec import (
     encode_strong,
     histories_in,
 )
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     Append,
     Configuration,
     RaftLogEnd,

@@ -54,7 +54,8 @@ from zmesh.state.protocol.kv_codec import (
     encode_strong,
 )
 from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
-from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftStatus
+from zmesh.state.protocol.raft.leader import ChangeResult
+from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client import StrongClient

@@ -11,7 +11,7 @@ from msgspec import Struct
 from zmesh.base.records import MAX_VOTERS, NodeRecord, StrongPart, VoterPreference
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.protocol.kv_store import KeyValue
-from zmesh.state.protocol.raft import Configuration
+from zmesh.state.protocol.raft.messages import Configuration
 
 VOTERS_PREFIX: Final = "~voters/"  # the keys of ``VoterPlan``
 PAST_VOTERS_KEY: Final = f"{VOTERS_PREFIX}seniors"

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     Apply,
     Compact,
     Configuration,
@@ -14,7 +14,6 @@ from zmesh.state.protocol.raft import (
     HardState,
     InstallSnapshot,
     Persist,
-    Raft,
     RaftEffect,
     RaftMessage,
     RaftSettings,
@@ -28,6 +27,7 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
+from zmesh.state.protocol.raft.node import Raft
 
 __all__ = ["GROUP_ID", "Group", "Member"]
 

@@ -9,10 +9,10 @@ import pytest
 
 from tests.state.protocol.raft import test_paper, test_parts, test_thesis
 from zmesh.errors import NetworkError
-from zmesh.state.protocol.raft import Raft, VoteRequest
 from zmesh.state.protocol.raft.leader import Leader, Peer
 from zmesh.state.protocol.raft.log import DiskState, RaftState
-from zmesh.state.protocol.raft.node import Follower
+from zmesh.state.protocol.raft.messages import VoteRequest
+from zmesh.state.protocol.raft.node import Follower, Raft
 
 truncate = RaftState.truncate
 handle_vote_request = Raft.handle_vote_request

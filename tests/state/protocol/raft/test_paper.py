@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.state.protocol.raft.group import DISK, GROUP_ID, Group
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
     Apply,

@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 
 from tests.state.protocol.raft.group import GROUP_ID
 from zmesh.errors import InternalError, ProtocolViolation
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.leader import Peer, PeerState
+from zmesh.state.protocol.raft.log import ENTRY_BYTES, DiskState, Log
+from zmesh.state.protocol.raft.messages import (
     Configuration,
     EntryBatch,
     EntryKind,
@@ -22,8 +24,6 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
-from zmesh.state.protocol.raft.leader import Peer, PeerState
-from zmesh.state.protocol.raft.log import ENTRY_BYTES, DiskState, Log
 
 Entry = tuple[int, EntryKind, bytes]
 

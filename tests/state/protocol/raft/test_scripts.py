@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 import pytest
 
 from tests.state.protocol.raft.group import DISK, Group
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.messages import (
     Configuration,
     EntryBatch,
     EntryKind,

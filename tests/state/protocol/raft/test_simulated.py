@@ -11,21 +11,20 @@ from msgspec.structs import replace
 
 from tests.subjects import raft
 from tests.subjects.raft import HASTY, PATIENT, RaftFile, RaftProcess, RaftSubject
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.leader import Leader, Peer, PendingReads
+from zmesh.state.protocol.raft.log import DiskState, RaftState
+from zmesh.state.protocol.raft.messages import (
     Append,
     Configuration,
     EntryBatch,
+    HardState,
     Persist,
-    Raft,
     RaftEffect,
     ReadsReady,
     Role,
     SnapshotPiece,
 )
-from zmesh.state.protocol.raft.leader import Leader, Peer, PendingReads
-from zmesh.state.protocol.raft.log import DiskState, RaftState
-from zmesh.state.protocol.raft.messages import HardState
-from zmesh.state.protocol.raft.node import Candidate, Follower, SnapshotReceiver
+from zmesh.state.protocol.raft.node import Candidate, Follower, Raft, SnapshotReceiver
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Scenario, draw_scenario, run_trial
 

@@ -12,14 +12,13 @@ from msgspec.structs import replace
 
 from tests.state.protocol.raft.group import DISK, GROUP_ID, Group
 from zmesh.errors import UsageError
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.leader import NO_PIECE, ChangeResult
+from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
-    ChangeResult,
     Configuration,
     EntryKind,
     InstallSnapshot,
-    Raft,
     RaftLogEnd,
     RaftSettings,
     ReadsLost,
@@ -34,7 +33,7 @@ from zmesh.state.protocol.raft import (
     VoteAnswer,
     VoteRequest,
 )
-from zmesh.state.protocol.raft.leader import NO_PIECE
+from zmesh.state.protocol.raft.node import Raft
 
 SMALL = RaftSettings(snapshot_entries=5, kept_entries=0)
 
@@ -534,3 +533,26 @@ def test_member_that_began_with_an_empty_log_votes_only_for_logs_that_reach_its_
         group.time_out(name)
         group.run()
     assert [raft.status(0.0).term for raft in group.rafts.values()] == [0, 0, 0]
+
+
+def test_entries_behind_a_lost_one_are_sent_again_only_once() -> None:
+    group = Group("ab")
+    group.elect("a")
+    group.write("a", "lost")
+    group.waiting[:] = [each for each in group.waiting if each[0] != "b"]
+    for command in "wxyz":
+        group.write("a", command)
+    sent: list[bytes] = []
+
+    def is_entries(_: str, __: str, what: object) -> bool:
+        return isinstance(what, Append) and bool(what.batches)
+
+    # On a slow link, a heartbeat overtakes each message with entries.
+    while slow := [each[2] for each in group.waiting if is_entries(*each)]:
+        sent += [payload for batch in slow[0].batches for payload in batch.payloads]
+        group.step(is_entries)
+        group.run(lambda to, *_: to == "a")
+        group.do("a", group.rafts["a"].read(group.now)[1])
+        group.run(lambda *each: not is_entries(*each))
+    assert sent.count(b"lost") <= 2, "the probe, and one repetition"
+    assert group.members["a"].applied == [b"lost", b"w", b"x", b"y", b"z"]

@@ -12,7 +12,8 @@ from tests.support.wire.vectors import accepted, refused
 from zmesh.base.limits import FRAME_BYTES
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.kv_codec import decode_raft, encode_raft, histories_in, with_histories
-from zmesh.state.protocol.raft import (
+from zmesh.state.protocol.raft.log import Log
+from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
     Configuration,
@@ -28,7 +29,6 @@ from zmesh.state.protocol.raft import (
     VoteAnswer,
     VoteRequest,
 )
-from zmesh.state.protocol.raft.log import Log
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
 GROUPS = st.binary(min_size=1, max_size=64)
