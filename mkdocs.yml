@@ -144,6 +144,7 @@ nav:
           - Types: reference/types.md
           - Actors: reference/actors.md
           - Jobs: reference/jobs.md
+          - Job output: reference/job-output.md
           - Schedules and limits: reference/scheduling.md
           - Listing jobs, and bulk changes: reference/job-queries.md
           - reference/replay.md

@@ -50,6 +50,7 @@ AWAITED_TASKS = {
     "zmesh/functions/backends/calls.py": 1,
     "zmesh/functions/jobs/queries/index.py": 1,
     "zmesh/functions/jobs/queries/bulk.py": 1,
+    "zmesh/functions/jobs/output/reader.py": 2,
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
     "zmesh/functions/jobs/workers/worker.py": 1,

@@ -271,7 +271,8 @@ def _facts(status: JobStatus) -> dict[str, str]:
 
 
 def _step_row(step: JobStep) -> list[str]:
-    return [clock_time(step.began_ms), step.kind, clean(step.name)[:MAX_REMARK_CHARS], step.node, _duration(step)]
+    name = clean(step.name)[:MAX_REMARK_CHARS]
+    return [clock_time(step.began_ms), step.kind, name, step.node, _duration(step), _brief(step.result)]
 
 
 def _duration(work: JobStep | JobAttempt) -> str:

@@ -1,12 +1,13 @@
 """Steps are listed without reading their results."""
 
 import pytest
+from pydantic import SecretStr
 
 import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState, JobStep
-from zmesh.functions.jobs.diagnostics.timeline import Timeline, latest_steps
+from zmesh.functions.jobs.diagnostics.timeline import Timeline, latest_steps, preview_of
 from zmesh.state.protocol.kv_store import KeyValue
 
 
@@ -65,5 +66,20 @@ async def test_listing_steps_transfers_none_of_their_large_results(mesh):
 
     await job.answer(True)
     await job.result()
-    assert len(await job.steps()) == 6
+    assert [each.result[:7] for each in await job.steps()] == [r"b'\x00'", *["<bytes>"] * 3, r"b'\x00'", "True"]
     assert (await worker.state.strong_status()).keys < 12
+
+
+@pytest.mark.parametrize(
+    ("result", "size", "preview"),
+    [
+        ([SecretStr("swordfish")], 64 * KIB, "[SecretStr('**********')]"),
+        ([1], 64 * KIB + 1, "<list>... (65,537 bytes)"),
+        ("x" * 298, 300, repr("x" * 298)),
+        ("é" * 200, 400, f"'{'é' * 149}... (400 bytes)"),
+        ("x" * 999, 99 * KIB, f"'{'x' * 299}... (101,376 bytes)"),
+    ],
+    ids=["secret", "large", "longest", "cut", "large string"],
+)
+def test_the_preview_of_a_result_is_bounded(result, size, preview):
+    assert preview_of(result, size) == preview

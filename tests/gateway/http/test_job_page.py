@@ -25,6 +25,7 @@ ODD_ID = "<b>a?b#c %41"
 async def ingest(context: zmesh.Context, text: str) -> None:
     await (await context.network.remote(double).spawn(21)).result()
     logging.getLogger("ingest").warning("cannot parse %s", text)
+    context.emit(text)
     raise ValueError(text)
 
 
@@ -42,6 +43,30 @@ async def fail_a_job(network):
     await open_office(network)
     job = await network.remote(ingest).spawn_as(ODD_ID, SCRIPT)
     await asyncio.gather(job.result(), return_exceptions=True)
+
+
+async def narrate(context: zmesh.Context) -> str:
+    context.emit("Once ")
+    context.emit(SCRIPT)
+    if not await context.input("Keep it?", bool):
+        raise ValueError("rejected")
+    return SCRIPT
+
+
+@zmesh.function(durable=True)
+async def story(context: zmesh.Context) -> None:
+    await (await context.network.remote(double).spawn_as("child", 21)).result()
+    try:
+        await context.step(narrate, context)
+    except ValueError:
+        context.emit({"draft": 2})
+        await context.step(narrate, context)
+
+
+async def tell_a_story(network):
+    await open_office(network)
+    await network.serve(story)
+    await network.remote(story).spawn_as("tale")
 
 
 async def delay_jobs(network):
@@ -101,6 +126,43 @@ def test_a_failure_leads_from_its_function_to_its_traceback_attempts_log_and_chi
     expect(page.locator("#job-failure")).to_be_hidden()
     page.get_by_role("link", name=f"ingest/{ODD_ID}").click()
     expect(page.locator("#job-badge")).to_have_text("failed")
+
+
+@pytest.mark.parametrize("page", [tell_a_story], indirect=True)
+def test_a_job_is_listed_above_its_children_and_shows_its_output_and_results_as_text(page):
+    open_view(page, "Jobs")
+    names = page.locator("#job-list td:first-child")
+    expect(names).to_have_text(["tale", "child"])
+    expect(names.last).to_have_attribute("data-depth", "1")
+    expect(page.locator("#job-list [data-label=Duration]").last).to_contain_text("s")
+    expect(page.locator("#job-list [data-label=Worker]").last).not_to_be_empty()
+    page.locator("#job-state").select_option("done")
+    expect(page.locator("#job-list [data-label=State]")).to_have_text(["", "done"])
+    page.get_by_role("link", name="tale").click()
+    output = page.locator("#job-output span")
+    expect(output).to_have_text([f"Once {SCRIPT}"])
+    page.get_by_role("button", name="No", exact=True).click()
+    expect(output).to_have_text(['{"draft":2}', f"Once {SCRIPT}"])
+    page.reload()
+    expect(output).to_have_text(['{"draft":2}', f"Once {SCRIPT}"])
+    page.get_by_role("button", name="Yes").click()
+    expect(page.locator("#job-steps")).to_contain_text(repr(SCRIPT))
+    assert page.locator("main img").count() == 0
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+
+
+@pytest.mark.parametrize("page", [fail_a_job], indirect=True)
+def test_an_event_source_stops_reconnecting_after_the_end_of_the_output(page):
+    open_view(page, "Jobs")
+    token = page.evaluate("import(new URL('gateway.js', document.scripts[0].src)).then((own) => own.currentToken())")
+    page.set_extra_http_headers({"Authorization": f"Bearer {token}"})
+    read = """(id) => new Promise((resolve) => {
+      const source = new EventSource(`v1/jobs/ingest/${encodeURIComponent(id)}/output`);
+      const ids = [];
+      for (const name of ["output", "end"]) source.addEventListener(name, (event) => ids.push(event.lastEventId));
+      source.onerror = () => (source.readyState === EventSource.CLOSED || ids.length > 2) && resolve(ids);
+    })"""
+    assert page.evaluate(read, ODD_ID) == ["1", "end"]
 
 
 def test_the_timeline_is_linear_and_zooms_in_on_a_step(page):

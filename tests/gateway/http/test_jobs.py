@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 import zmesh
@@ -307,3 +308,21 @@ async def test_output_is_resumed_by_its_last_event_id_until_its_end(desk):
         await stream.task
     for last_id, status in ("end", 204), ("-1", 400):
         assert (await desk.call("GET", path, anna.token, **{"Last-Event-ID": last_id}))[0] == status
+
+
+@pytest.mark.parametrize(
+    ("may", "result"),
+    [
+        (["ask report"], ""),
+        (["administer"], ""),
+        (["ask >"], "'on tides'"),
+        (["ask report", "administer"], "'on tides'"),
+    ],
+)
+@at_desk
+async def test_the_results_of_steps_are_withheld_from_restricted_tokens(desk, may, result):
+    await open_office(desk)
+    await desk.network.jobs.spawn("report", json.dumps(TIDES).encode(), job_id="one", owner="anna")
+    await asyncio.sleep(MOMENT_S)
+    _, steps = await client(desk, "anna", *may)("GET", "jobs/report/one/steps")
+    assert [step["result"] for step in steps] == [result]

@@ -24,7 +24,7 @@ MAX_INLINE_BYTES: Final = VALUE_BYTES - KIB  # of JSON that is stored without ch
 MAX_JSON_BYTES: Final = 32 * MAX_INLINE_BYTES  # before compression; bounds what a reader decompresses
 # Of a result with its JSON. They share a transaction of at most 1 MiB with the job's status, timeline and log.
 MAX_UNCOMPRESSED_BYTES: Final = 768 * 1024
-MAX_COMPRESSED_BYTES: Final = 960 * 1024
+MAX_COMPRESSED_BYTES: Final = 928 * 1024
 MAX_ERROR_CHARS: Final = 4096
 # The first byte of the stored JSON says what follows.
 PLAIN: Final = b"j"

@@ -117,6 +117,8 @@ class JobStep(JsonStruct, frozen=True):
     node: str  # where it has run
     began_ms: int  # when it began
     ended_ms: int  # when it ended; for a sleep, this may be in the future
+    result: str = ""
+    """The beginning of the ``repr`` of its result or answer, or "" if there is none or you may not read it."""
 
 
 @exported_from("zmesh")

@@ -48,6 +48,7 @@ PAGE_FILES: Final = (
     "functions.js",
     "fields.js",
     "jobs.js",
+    "job-output.js",
     "job.js",
     "timeline.js",
     "call.js",

@@ -281,9 +281,13 @@ class ClientJob:
                 yield item
 
     async def steps(self) -> Sequence[JobStep]:
+        """A step can return a credential, or the result of any function. So a restricted owner gets no results."""
         steps = await self._job.steps()
         self._jobs.check(self.found)
-        return steps
+        rights = self._jobs.rights
+        if rights.may(ASK, self.function) and (rights.may(*OPERATE) or rights.may(ASK, _ALL_FUNCTIONS)):
+            return steps
+        return [replace(step, result="") for step in steps]
 
     async def attempts(self) -> Sequence[JobAttempt]:
         """Tracebacks and logs may reveal the arguments, so they need the same right.

@@ -58,7 +58,7 @@ export const read = async (path) => JSON.parse(await readText(path));
 export const readIfAllowed = (path) => read(path).catch((error) => (isRefusal(error) ? null : Promise.reject(error)));
 
 /** Server-sent events, as [name, JSON]. `EventSource` could not send the token. */
-export async function* events(path, options) {
+export async function* events(path, options = { signal: reads.signal }) {
   const reader = (await call(path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   for (;;) {
@@ -67,7 +67,7 @@ export async function* events(path, options) {
     const found = (text + value).split("\n\n");
     text = found.pop();
     for (const each of found) {
-      const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(each) ?? [];
+      const [, name, data] = /^(?:id: \w+\n)?event: (\w+)\ndata: (.*)$/s.exec(each) ?? [];
       if (name) yield [name, data];
     }
   }

@@ -3,6 +3,7 @@
 import { $, byIndex, element, reconcile, valueInWords, write, writeFacts, writeOrHide } from "./elements.js";
 import { Field, fieldsOf, linked, objectOf, parsed, valuesIn } from "./fields.js";
 import { call, isRefusal, now, read, readIfAllowed, readText } from "./gateway.js";
+import { JobOutput } from "./job-output.js";
 import { RETRYABLE, STATES, activityOf, errorOf, fillJobs, hasEnded, jobBadge } from "./jobs.js";
 import { groupBy } from "./mesh.js";
 import { nodeLink } from "./nodes.js";
@@ -40,6 +41,7 @@ export class JobPage {
   }
 
   reset() {
+    this.#shown.output?.close();
     this.#shown = {};
   }
 
@@ -57,6 +59,8 @@ export class JobPage {
     }
     if (shown.acts !== acts) return;
     this.#show(job);
+    shown.output ??= new JobOutput();
+    shown.output.follow(shown.path, job);
     showTimeline(job, shown, filters.zoom);
   }
 

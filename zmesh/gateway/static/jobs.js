@@ -2,6 +2,7 @@
 
 import { $, byIndex, element, reconcile, set, write, writeOrHide } from "./elements.js";
 import { call, now, read, readIfAllowed } from "./gateway.js";
+import { groupBy } from "./mesh.js";
 import { currentRoute, functionHref, href, jobHref, queryOf, withFilters } from "./routes.js";
 import { MAX_ROWS, badge, duration, fill, links, moment, plural, text, whole } from "./tables.js";
 
@@ -10,6 +11,7 @@ const ENDED = ["done", "failed", "cancelled"];
 export const RETRYABLE = ["failed", "cancelled", "blocked"];
 const PAGE_SIZE = 50;
 const MAX_NOTE_CHARS = 300;
+const MAX_DEPTH = 3;
 const HOUR_MS = 3_600_000;
 
 // By how an obstacle begins: its name in a badge.
@@ -39,11 +41,20 @@ export function activityOf(job) {
 }
 
 const functionColumn = links((each) => [[each.function, functionHref(each.function)]]);
-const JOB_COLUMNS = [
-  links((job) => [[job.id, jobHref(job)]]),
+const NAME_COLUMNS = [
+  (cell, job) => {
+    links(() => [[job.id, jobHref(job)]])(cell);
+    set(cell, { "data-depth": Math.min(job.depth ?? 0, MAX_DEPTH) });
+  },
   functionColumn,
+];
+const STATUS_COLUMNS = [
   jobBadge,
   text((job) => moment(job.created_ms)),
+  text((job) =>
+    job.starts ? duration((hasEnded(job) ? job.changed_ms : now()) - Math.max(job.created_ms, job.start_ms)) : "",
+  ),
+  text((job) => job.node),
   text((job) =>
     (job.obstacle || job.question || (job.state === "failed" ? errorOf(job) : activityOf(job))).slice(
       0,
@@ -51,8 +62,28 @@ const JOB_COLUMNS = [
     ),
   ),
 ];
+const ifListed = (column) => (cell, job) => (job.state ? column(cell, job) : cell.replaceChildren());
+const JOB_COLUMNS = [...NAME_COLUMNS, ...STATUS_COLUMNS.map(ifListed)];
 
 export const fillJobs = (table, jobs, empty) => fill(table, jobs, jobHref, JOB_COLUMNS, empty);
+
+/** Put each job below its parent. A parent that is not among the jobs gets a row with only its name. */
+function withChildrenGrouped(jobs) {
+  const pathOf = (job) => `${job.function}/${job.id}`;
+  const listed = new Map(jobs.map((job) => [pathOf(job), job]));
+  const children = groupBy(jobs, (job) => job.parent);
+  const rows = new Map();
+  const add = (path, depth) => {
+    if (rows.has(path)) return;
+    const [name, id] = path.split("/");
+    rows.set(path, { function: name, id, ...listed.get(path), depth });
+    for (const child of children.get(path) ?? []) add(pathOf(child), depth + 1);
+  };
+  for (const job of jobs) if (!listed.has(job.parent)) add(job.parent || pathOf(job), 0);
+  // Jobs whose ids were reused can be each other's parents.
+  for (const path of listed.keys()) add(path, 0);
+  return [...rows.values()];
+}
 
 function showObstacles(target, items) {
   const stuck = items.filter((each) => each.obstacle).slice(0, MAX_ROWS);
@@ -91,7 +122,7 @@ export const jobList = {
       filters.function ?? "",
     );
     showCounts((counts ?? []).filter((each) => each.function === (filters.function ?? each.function)));
-    fillJobs($("job-list"), jobs.slice(0, PAGE_SIZE), queryOf(filters) ? "No job matches." : none);
+    fillJobs($("job-list"), withChildrenGrouped(jobs.slice(0, PAGE_SIZE)), queryOf(filters) ? "No job matches." : none);
     $("newest-jobs").hidden = !filters.before;
     $("newest-jobs").href = withFilters({ before: "" });
     $("older-jobs").hidden = jobs.length <= PAGE_SIZE;

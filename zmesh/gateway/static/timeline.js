@@ -28,8 +28,8 @@ function spansOf(job, { attempts, steps, children }) {
     });
   if (!job.starts || (attempts?.[0]?.number === 1 && attempts[0].began_ms))
     spans.unshift({ kind: "queue", name: "Queued", began: job.created_ms, ended: spans[0]?.began ?? 0 });
-  for (const { kind, name, node, began_ms: began, ended_ms: ended } of steps)
-    spans.push({ kind, name: kind === "input" ? `input: ${name}` : name || kind, node, began, ended });
+  for (const { kind, name, node, result, began_ms: began, ended_ms: ended } of steps)
+    spans.push({ kind, name: kind === "input" ? `input: ${name}` : name || kind, node, result, began, ended });
   for (const [name, own] of groupBy(children, (child) => child.function)) {
     const ended = own.every(hasEnded) ? own.reduce((last, child) => Math.max(last, child.changed_ms), 0) : 0;
     spans.push({
@@ -62,7 +62,7 @@ export function showTimeline(job, details, zoom) {
   const position = (time) => 100 * Math.max(0, Math.min(1, (time - from) / (to - from)));
 
   reconcile($("job-steps"), spans, byIndex, spanRow, (row, span) => {
-    const [label, track, took] = row.children;
+    const [label, track, took, result] = row.children;
     const isOpen = !span.ended || span.ended > end;
     const ended = Math.max(span.began, isOpen ? end : span.ended);
     const margin = Math.max(MIN_MARGIN_MS, ended - span.began);
@@ -73,6 +73,7 @@ export function showTimeline(job, details, zoom) {
         zoom: `${Math.max(0, span.began - margin - start)}-${Math.min(end, ended + margin) - start}`,
       }),
     });
+    writeOrHide(result, span.result);
     write(label.firstChild, span.name);
     write(label.lastChild, span.node && ` on ${span.node}`);
     write(
@@ -100,5 +101,6 @@ function spanRow() {
     label,
     element("span", { class: "track" }, element("span", { class: "bar" })),
     element("span", { class: "took" }),
+    element("code", { class: "result note", tabindex: 0 }),
   );
 }

@@ -1,4 +1,4 @@
-"""The latest steps of a job without their results, so that listing them does not read the whole history.
+"""The latest steps of a job with previews of their results, so that listing them does not read the whole history.
 
 The store cannot read a key without its value. A job with little data needs nothing here: its steps are simply read.
 Once it has more, each step also writes its name and times into a ring of keys, in the step's own transaction.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -17,6 +18,10 @@ from zmesh.state.protocol.kv_store import KIB, KeyValue, Put
 
 TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
 MAX_UNINDEXED_BYTES: Final = 64 * KIB  # of all its steps; reading so many is as fast as reading the ring
+# The previews of all listed steps share a transaction with the job's result.
+PREVIEW_BYTES: Final = 300
+# The ``repr`` of a larger result would block the event loop.
+MAX_PREVIEWED_BYTES: Final = 64 * KIB
 JOB_RECENT: Final = "recent "  # below a job's data, followed by a position in the ring
 
 _NumberedStep = tuple[int, JobStep]
@@ -52,6 +57,22 @@ class Timeline:
     def mark_written(self) -> None:
         if self._bytes > MAX_UNINDEXED_BYTES:
             self._unwritten.clear()
+
+
+def preview_of(result: object, size: int) -> str:
+    """The ``JobStep.result`` for a result of this stored size. Unlike its stored form, a ``repr`` hides secrets."""
+    text = f"<{type(result).__name__}>"
+    is_complete = False
+    with suppress(Exception):
+        if size <= MAX_PREVIEWED_BYTES:
+            text = repr(result)
+            is_complete = True
+        elif type(result) is str:
+            text = repr(result[:PREVIEW_BYTES])
+    data = text.encode(errors="replace")
+    if is_complete and len(data) <= PREVIEW_BYTES:
+        return data.decode()
+    return f"{data[:PREVIEW_BYTES].decode(errors='ignore')}... ({size:,} bytes)"
 
 
 def latest_steps(ring: Iterable[KeyValue]) -> list[JobStep]:

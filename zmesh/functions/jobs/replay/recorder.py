@@ -52,6 +52,7 @@ class JobOperation:
     alias = ""
     set_orders = b""  # of its result
     changes = b""  # to its arguments
+    preview = ""
     began = START
     began_ms = 0
     entry: Entry | None = None  # its outcome
@@ -114,7 +115,7 @@ class Recorder:
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
         ended_ms = operation.ended_ms or runtime.wall_ms()
-        step = JobStep(title, operation.kind.value, runtime.node_id, operation.began_ms, ended_ms)
+        step = JobStep(title, operation.kind.value, runtime.node_id, operation.began_ms, ended_ms, operation.preview)
         label = encodable(operation.label[:MAX_LABEL_CHARS])
         name = operation.name
         if operation.kind in LISTED and (

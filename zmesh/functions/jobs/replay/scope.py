@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import MessageTooLarge
+from zmesh.functions.jobs.diagnostics.timeline import preview_of
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
@@ -481,6 +482,8 @@ class Scope:
             failure = as_failure(error)
             failure.__cause__ = error
         else:
+            if operation.kind in (OperationKind.STEP, OperationKind.INPUT):
+                operation.preview = preview_of(value, len(data))
             self.attempt.output.forget(operation.scope_id)
             return EntryOutcome.RESULT, data, value
         self.attempt.output.supersede_step(operation.scope_id)
