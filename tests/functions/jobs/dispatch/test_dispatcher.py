@@ -139,6 +139,21 @@ async def test_job_that_becomes_due_without_a_write_starts_beside_a_stalled_disp
 
 @computes
 @directed
+async def test_dispatcher_that_stalls_briefly_is_replaced_only_if_that_happens_often(mesh):
+    work = Work()
+    store, _, _ = await workers_of(mesh, work.function, "ab")
+    for rest_s, dispatcher in (3.0, ("a", 1)), (0.05, ("b", 2)):
+        for _ in range(5):
+            await asyncio.gather(*(spawn(store, work.function, 0.1) for _ in range(2)))
+            await asyncio.sleep(0.05)
+            with mesh.paused("a"):
+                await asyncio.sleep(1.2)
+            await asyncio.sleep(rest_s)
+        assert await store.call(election_of, store.network) == dispatcher
+
+
+@computes
+@directed
 async def test_job_waits_for_only_one_of_several_stalled_workers(mesh):
     work = Work()
     store, *_ = await workers_of(mesh, work.function, "abcd")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
 from math import inf
@@ -22,6 +23,7 @@ from zmesh.state.strong.store import ChangesGone
 REPLY_S: Final = 1.5  # until a dispatcher counts as stalled
 MAX_REPLY_S: Final = 3.0  # with a long ``least_wait_s``; a needless change only costs a read of the queue
 REPLY_TRIES: Final = 6  # That time is waited in parts, so that a stall of the waiting worker counts only as one.
+SLOW_TRIES: Final = 12  # A dispatcher that misses so many tries within twice their time stalls too often.
 # The newest worker has rank 1. It probes most often and takes over first, since a rolling deploy stops it last.
 MAX_RANK: Final = 5
 PROBE_S: Final = 1.0  # times the rank
@@ -135,18 +137,20 @@ class DispatcherElection:
 
     async def _wait_for_silence(self) -> None:
         client = self._client
-        misses = 0
-        while misses < REPLY_TRIES:
+        clock = asyncio.get_running_loop().time
+        try_s = self._reply_s / REPLY_TRIES
+        missed_at = deque([-inf] * SLOW_TRIES, SLOW_TRIES)
+        while missed_at[-REPLY_TRIES] <= client.replied_at and clock() - missed_at[0] > 2 * SLOW_TRIES * try_s:
             await client.asked.wait()
             replied_at = client.replied_at
-            if misses == REPLY_TRIES // 2:  # This worker may be the one that is cut off.
-                await self._store_revision()
-            if misses:
-                client.ask()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._reply_s / REPLY_TRIES):
+            try:
+                async with asyncio.timeout(try_s):
                     await client.replied.wait()
-            misses = misses + 1 if client.replied_at == replied_at and client.asked.is_set() else 0
+            except TimeoutError:
+                await self._store_revision()  # This worker may be the one that is slow or cut off.
+                if client.replied_at == replied_at:
+                    missed_at.append(clock())
+                    client.ask()
 
     async def _probe_loop(self) -> NoReturn:
         """Probe a silent dispatcher while the queue is in use. An idle queue needs neither timers nor messages."""
