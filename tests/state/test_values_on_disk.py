@@ -28,7 +28,7 @@ from zmesh.state.protocol.kv_store import (
 )
 from zmesh.state.protocol.raft.messages import Configuration, SnapshotPoint
 from zmesh.state.strong.disk import ReplicaFile
-from zmesh.state.value_references import ValueReference
+from zmesh.state.value_references import SnapshotPacker, ValueIndex, ValueReference
 from zmesh.testing import inspect_node
 
 LARGE = b"m" * 4097
@@ -71,6 +71,13 @@ def sql(path, statement):
 
 def value_numbers(path):
     return sql(path, "SELECT row - (1 << 32) FROM pieces WHERE row > 1 << 32")
+
+
+@pytest.mark.parametrize(("size", "keys", "pieces"), [(512 * 1024, 17, [8, 8, 1]), (4096, 130, [1, 1, 1])])
+def test_one_transaction_has_4_mib_of_large_values_or_one_piece_of_small_ones(size, keys, pieces):
+    store = KeyValueStore()
+    apply(store, *(Put(str(key), bytes(size)) for key in range(keys)))
+    assert [len(batch) for batch, _ in SnapshotPacker(ValueIndex({}, bytes)).batches(store.freeze())] == pieces
 
 
 @in_loop

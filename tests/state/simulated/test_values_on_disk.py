@@ -127,7 +127,9 @@ async def test_a_slow_follower_needs_one_snapshot_while_the_leader_keeps_its_log
         await put(leader, "key", bytes(1))
         await asyncio.sleep(1.0)
         assert replica_of(leader).status().snapshot_index == first
+        assert [peer.name for peer in replica_of(leader).status().peers if not peer.is_ready_to_vote] == [slow.name]
     await mesh.until(lambda: len(replica_of(slow).store) == len(replica_of(leader).store), 30.0)
+    await mesh.until(lambda: log.size_bytes < RECLAIMED_BYTES, 1.0)
     await slow.start()
     await asyncio.sleep(3.0)
     assert await items_on(slow) == expected

@@ -285,6 +285,9 @@ class RaftReplica:
         self._timer_at = NEVER
         now = self._clock()
         self.perform(self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ())
+        # A postponed snapshot must not wait for another write: a restart would load the whole log.
+        if self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._room_at:
+            self._reclaim(now)
 
     def _arm(self) -> None:
         """Keep a single timer. If the deadline moves to a later time, it fires without effect, and is set again."""

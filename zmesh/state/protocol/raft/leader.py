@@ -378,7 +378,11 @@ class Leader:
         peer = self.peers.get(name)
         if peer is None or not peer.match:
             return False
-        return self.state.log.last_index - peer.match <= self.state.settings.behind_entries
+        log = self.state.log
+        settings = self.state.settings
+        if peer.match < max(log.base_index, log.last_index - settings.behind_entries):
+            return False
+        return sum(map(len, map(log.payload, range(peer.match + 1, log.last_index + 1)))) <= settings.kept_bytes
 
     def _append_configuration(self, now: float, configuration: Configuration) -> None:
         """Append a configuration. It takes effect at once on each node that appends it."""
