@@ -187,6 +187,7 @@ PATIENT: Final = RaftSettings(
     window_messages=8,
     append_bytes=200,
     window_bytes=3 * LARGE_BYTES,
+    max_uncommitted_bytes=10 * LARGE_BYTES,
 )
 HASTY: Final = replace(PATIENT, election_timeout_s=(0.2, 0.3), heartbeat_s=0.05)  # more elections, and at once
 
