@@ -210,3 +210,13 @@ async def test_more_writes_than_a_session_remembers_may_follow_a_slow_one(mesh):
         await burst(x, 20, b"")
     await slow
     assert (await status(a)).last_index - before < 1210
+
+
+@long_directed
+async def test_a_large_result_is_not_deferred_on_an_idle_link(mesh):
+    a, _, _, x = await start(mesh, "abc", "x")
+    await put(x, "key")
+    await asyncio.sleep(5.0)
+    before = (await status(a)).last_index
+    await x.call(store_of(x).transact, Txn((), (Get("key"), Put("counter", b""))), TIMEOUT_S)
+    assert (await status(a)).last_index == before + 1
