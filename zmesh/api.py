@@ -71,6 +71,8 @@ from zmesh.errors import (
 from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import actor, function, lifespan
 from zmesh.functions.encoding import pack, unpack
+from zmesh.functions.jobs.wrappers.functions import as_step
+from zmesh.functions.jobs.wrappers.http import step_transport
 from zmesh.functions.middleware import CallInfo, middleware
 from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
@@ -326,6 +328,7 @@ __all__ = [
     "WrongJobState",
     "__version__",
     "actor",
+    "as_step",
     "back_up_state",
     "back_up_strong_state",
     "connect",
@@ -340,6 +343,7 @@ __all__ = [
     "restore_strong_state",
     "resumable",
     "run",
+    "step_transport",
     "subscriber",
     "unpack",
     "why_in_journal",

@@ -43,16 +43,16 @@ def framework_variables():
 
 
 @contextmanager
-def scripted_model(script=None):
+def scripted_model(script=None, base=ScriptedModel):
     """Serve chat completions. A test that uses this needs the marker ``system``.
 
     ``script(request)`` returns a string, a tool call as ``(name, arguments)``, or None for the example's own reply.
-    It runs in the thread of its request, so it may block.
+    It runs in the thread of its request, so it may block. ``base`` handles the HTTP requests.
     """
     variables = framework_variables()
     requests = []
 
-    class Handler(ScriptedModel):
+    class Handler(base):
         token_interval_s = 0
 
         def reply(self, request):

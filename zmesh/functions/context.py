@@ -156,7 +156,7 @@ class JobInvocation(Invocation):
         raise NotImplementedError
 
     async def spawn(
-        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob, limit_s: float
+        self, function: str, job_id: str | None, payload: bytes, call: Step, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
         """Record a spawn. Returns the child's id and whether it is new, as ``store_job(job_id, payload)`` does.
 

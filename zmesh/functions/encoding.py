@@ -256,8 +256,10 @@ class Reader:
     class and has no UTC offset. Anything else, and any error, is decoded as plain data and given to a ``Loader``.
     """
 
-    def __init__(self, kind: Type) -> None:
+    def __init__(self, kind: Type, *, keeps_classes: bool = False) -> None:
+        """With ``keeps_classes``, ``record`` also keeps the classes of instances that the type does not name."""
         self.type = kind
+        self._keeps_classes = keeps_classes
         traits = kind.traits
         self._has_floats = graph.FLOATS in traits
         self._marks = [
@@ -352,6 +354,8 @@ class Reader:
         is_simple = cls in (type(None), bool, str, float, bytes) or (cls is int and value.bit_length() < 64)  # type: ignore[attr-defined]  # it is an int
         if is_simple and graph.PYDANTIC not in self.type.traits:
             return write(value)
+        if self._skips_validation(value):
+            return self.record_checked(value)
         try:
             if not graph.is_instance(self.type, value):
                 return self.writer.write(value)
@@ -359,6 +363,17 @@ class Reader:
         except RecursionError:
             return write(value)
         return self.record_checked(value)
+
+    def _skips_validation(self, value: Any) -> bool:
+        """Whether a library's instance is recorded as it is, even if its fields do not match their annotations.
+
+        API clients override ``model_construct`` to accept any reply, and return a ``Parsed`` for a ``Parsed[City]``.
+        """
+        is_unvalidated = wire.is_model(type(value)) and not value.model_construct.__module__.startswith("pydantic.")
+        core = self.type.core
+        members = core.leaves if isinstance(core, graph.Alternatives) else [core]
+        origins = (graph.generic_origin(each.core.cls) for each in members if isinstance(each.core, Record))
+        return (is_unvalidated or self._keeps_classes) and any(cls in type(value).__mro__ for cls in origins)
 
     def record_checked(self, value: object) -> bytes:
         """``record``, for a value that ``read`` has made. Its defaults and validators need not keep to its type."""
@@ -391,10 +406,15 @@ class Reader:
 
     @cached_property
     def _snapshots(self) -> Snapshots:
-        snapshots: Snapshots = load_small("zmesh.functions.values.recording.snapshots").Snapshots(
-            self.type
-        )  # only jobs need it
+        # Only jobs need this module.
+        module = load_small("zmesh.functions.values.recording.snapshots")
+        snapshots: Snapshots = module.Snapshots(self.type, keeps_classes=self._keeps_classes)
         return snapshots
+
+    @cached_property
+    def keeping_classes(self) -> Reader:
+        """A reader of the same type, with ``keeps_classes``."""
+        return Reader(self.type, keeps_classes=True)
 
 
 def _has_maps(kind: Type) -> bool:

@@ -69,7 +69,7 @@ class FunctionServer:
         register_source(function, self.name)
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
-        self._context = context
+        self.new_context = context
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock
         self.is_durable = options.durable
@@ -224,7 +224,7 @@ class FunctionServer:
             return partial(self._function, **arguments), None
         call = PlainCall(message, self.threads, self.step_threads, self.raises)
         call.use_middleware(self._middleware, self.name)
-        return partial(self._function, self._context(call), **arguments), call
+        return partial(self._function, self.new_context(call), **arguments), call
 
     def _describe(self, message: ReceivedMessage) -> CallInfo:
         return CallInfo(kind="call", function=self.name, caller=message.sender_node or "")
@@ -233,7 +233,7 @@ class FunctionServer:
         """Call the function in the task of a job, which already holds a concurrency slot."""
         SERVING.set(self if self._access.policy is not None else None)
         if self.signature.takes_context:
-            call = partial(self._function, self._context(execution), **arguments)
+            call = partial(self._function, self.new_context(execution), **arguments)
         else:
             call = partial(self._function, **arguments)
         try:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from importlib import import_module
+from types import UnionType
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -313,8 +314,30 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     if typing.get_origin(awaited) in (collections.abc.Awaitable, collections.abc.Coroutine):
         hint = typing.get_args(awaited)[-1]
     with suppress(Mismatch):
-        return reader_of(hint)  # cached, but without the names that a recursive alias may need
-    return Reader(_resolved(hint, _names_of(inner), name, "the result"))
+        # This reader is cached, but lacks the names that a recursive alias may need.
+        reader = reader_of(hint)
+        return reader.keeping_classes if isinstance(hint, typing.TypeVar) else reader
+    names = _names_of(inner)
+    return Reader(_resolved(_serializable_members(hint, names), names, name, "the result"))
+
+
+def _serializable_members(hint: Any, names: Mapping[str, Any]) -> Any:
+    """Reduce a union such as ``Reply | Stream`` to what a step can record, unless that leaves only ``None``."""
+    members = []
+    for member in typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else ():
+        with suppress(Mismatch):
+            resolve(member, names)
+            members.append(member)
+    return hint if members in ([], [type(None)]) else typing.Union[*members]
+
+
+def context_parameter(function: Callable[..., Any]) -> str | None:
+    """The name of the function's first parameter, if that is a ``Context``."""
+    with suppress(UsageError, TypeError, ValueError):
+        first, *_ = declared_signature(function).parameters.values()
+        if _is_context(_hint(first.annotation, list(_layers(function))[-1], "", first.name)):
+            return first.name
+    return None
 
 
 def declared_signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from functools import cached_property, partial
@@ -18,12 +18,15 @@ from weakref import WeakKeyDictionary
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.introspection.proxies import FunctionProxy
+from zmesh.functions.jobs.diagnostics.differences import checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
 from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
 from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
+
+RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"
 
 
 class RemoteFunction:
@@ -50,11 +53,15 @@ class Parameters(NamedTuple):
         names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
         return cls(tuple(names), defaults)
 
-    def bind(self, call: partial[Any]) -> list[tuple[str, bytes]]:
-        """The canonical arguments by name, without a context and those that repeat a default. Raises ``Mismatch``."""
+    def named(self, call: partial[Any]) -> list[tuple[str, Any]]:
+        """The arguments by name, without a context."""
         numbers = [f"*{number}" for number in range(len(call.args) - len(self.positional))]  # for ``*args``
         arguments = [*zip([*self.positional, *numbers], call.args, strict=False), *call.keywords.items()]
-        forms = [(name, canonical(each)) for name, each in arguments if not isinstance(each, ContextParameter)]
+        return [(name, each) for name, each in arguments if not isinstance(each, ContextParameter)]
+
+    def bind(self, call: partial[Any]) -> list[tuple[str, bytes]]:
+        """The canonical arguments by name, without those that repeat a default. Raises ``Mismatch``."""
+        forms = [(name, canonical(each)) for name, each in self.named(call)]
         return sorted((name, form) for name, form in forms if form != self.defaults.get(name))
 
 
@@ -76,7 +83,10 @@ def _inspect(work: Any, name: str) -> _Function:
     cache = _KNOWN[function is not work] if inspect.isfunction(function) else {}
     known = cache.get(function) if cache else None
     if known is None:
-        reader = result_reader(work, f"the step {name}")
+        try:
+            reader = result_reader(work, f"the step {name}")
+        except UsageError as error:
+            raise UsageError(f"{error}. {RESULT_ADVICE}") from None
         known = _Function(
             qualified_name(work), reader, not is_coroutine_function(work), Parameters.of(_parameters_of(work))
         )
@@ -98,6 +108,8 @@ class Step:
         kwargs: dict[str, Any],
         step_id: str | None = None,
         retry_policy: RetryPolicy = NO_RETRIES,
+        *,
+        keeps_classes: bool = False,
     ) -> None:
         while type(work) is partial:
             args = (*work.args, *args)
@@ -133,6 +145,8 @@ class Step:
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             self.label = qualified_name(work) if inspect.ismethod(work) else label  # that depends on the instance
+        if keeps_classes:
+            self._reader = self._reader.keeping_classes
         if step_id is not None:
             self.name = step_id
             self.label = repr(step_id)
@@ -145,7 +159,7 @@ class Step:
         if self.id is not None:
             return b"step id " + self.id.encode()
         try:
-            return self._identity_of(self.call)
+            return b"step " + write_in_utc((self.label, self._parameters.bind(self.call)))
         except Mismatch as error:
             raise UsageError(
                 f"the arguments of the step {self.name} identify it on replay, so they must be serializable, but "
@@ -153,8 +167,10 @@ class Step:
                 "context.step_with(id=...)"
             ) from None
 
-    def _identity_of(self, call: partial[Any]) -> bytes:
-        return b"step " + write_in_utc((self.label, self._parameters.bind(call)))
+    @property
+    def checksums(self) -> dict[str, int]:
+        """The checksums of the arguments in ``identity``, by path, so that a blocked job can say which one differs."""
+        return checksums_of(self._parameters.named(self.call)) if self.id is None else {}
 
     @property
     def spelling(self) -> bytes | None:
@@ -243,7 +259,8 @@ class Step:
         try:
             return self._reader.record(result)
         except Mismatch as error:
-            raise TypeError(f"cannot record the result of the step {self.name}: {error}") from None
+            advice = f". {RESULT_ADVICE}" if isinstance(result, Iterator | AsyncIterator) else ""
+            raise TypeError(f"cannot record the result of the step {self.name}: {error}{advice}") from None
 
     def read(self, data: bytes) -> Any:
         try:

@@ -18,6 +18,7 @@ programs, and docs/design/02-simulator.md has the design.
 - ``inspection``: a snapshot of the inside of a node, simulated or real.
 - ``fake_context``: a ``Context`` for unit tests of functions.
 - ``local_mesh``: a real mesh of one node, for tests of applications.
+- ``restarts``: middleware that restarts a job after every step.
 - ``plugin``: the pytest plugin.
 - ``__main__``: ``python -m zmesh.testing``.
 """
@@ -46,6 +47,7 @@ from zmesh.testing.inspection import (
     inspect_node,
 )
 from zmesh.testing.local_mesh import LocalMesh
+from zmesh.testing.restarts import restart_after_every_step
 from zmesh.testing.scenario import (
     LASTING_FAULTS,
     Begin,
@@ -123,6 +125,7 @@ __all__ = [
     "inspect_node",
     "names_of",
     "program",
+    "restart_after_every_step",
     "run_trial",
     "shrink",
     "stream",

@@ -50,7 +50,7 @@ class MethodServer(FunctionServer):
             return partial(self._method, call.instance, **arguments), None
         invocation = PlainCall(message, self.threads, self.step_threads, self.raises, call)
         invocation.use_middleware(self._middleware, self.name)
-        return partial(self._method, call.instance, self._context(invocation), **arguments), invocation
+        return partial(self._method, call.instance, self.new_context(invocation), **arguments), invocation
 
     def _describe(self, message: ReceivedMessage) -> CallInfo:
         return CallInfo(kind="call", function=self.name, caller=self._calls[id(message)].caller)

@@ -331,7 +331,7 @@ class LocalCalls:
         store_job = partial(self._store_job, spawn_options(self.name, self.options))
         job = RUNNING_JOB.get()
         if job is not None and job.is_running_here:
-            return await job.spawn(self.name, job_id, payload, as_step().identity, store_job, self.outage_limit_s(0.0))
+            return await job.spawn(self.name, job_id, payload, as_step(), store_job, self.outage_limit_s(0.0))
         return await store_job(job_id, payload)
 
     async def _store_job(self, options: JobOptions, job_id: str | None, payload: bytes) -> tuple[str, bool]:

@@ -25,6 +25,7 @@ The worker's side:
 - ``workers``: claims jobs, and hands them over when the node is drained.
 - ``execution``: one attempt to run a job, from its claim to its outcome.
 - ``replay``: the parts of an attempt: its history, its steps and waits, and their replay.
+- ``wrappers``: steps for the functions and HTTP requests that a library calls and sends.
 
 Both sides:
 

@@ -258,6 +258,8 @@ class Execution(JobInvocation):
             if self._output.size_bytes:
                 self._output.supersede_running_steps()
                 await self._journal.flush_shielded()
+            if self._attempt.restart is not None:
+                self._report_unreplayed_steps()
             return encode_result(server.signature, returned)
 
     async def _load(self, data: Sequence[KeyValue]) -> dict[str, Any]:
@@ -307,6 +309,8 @@ class Execution(JobInvocation):
             return
         if self._claim.is_cancelled:
             await self._end_cleanup(outcome)
+        elif lifecycle.state is AttemptState.BLOCKED and self._attempt.restart is not None:
+            await self._store_failure(NotReplayable(lifecycle.blocked_reason))
         elif lifecycle.state is AttemptState.BLOCKED:
             await self._decline(lifecycle.blocked_reason, is_blocked=True)
         elif isinstance(outcome, _Undecodable):
@@ -385,6 +389,8 @@ class Execution(JobInvocation):
                 f"job {self.job_id!r} finished without replaying {len(unused)} recorded step(s) ({names:.200}). If its "
                 "code has not changed, it is not deterministic: compute times and random values in a step"
             )
+            if self._attempt.restart is not None:
+                raise NotReplayable(reason)
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self.function, reason=reason)
 
     async def _store_failure(self, raised: BaseException) -> None:
@@ -412,7 +418,8 @@ class Execution(JobInvocation):
             await self._claim.requeue(waiting, *writes)
             return
         record = replace(record, error_type=error_type, error_text=text, details=None)
-        is_final = isinstance(error, NodesLost) or (isinstance(error, InvalidArguments) and not error.is_of_call)
+        has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
+        is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
         if isinstance(error, server.raises) and not is_final:
             expected = expected_error(error, server.raises)
             record = replace(record, error_type=expected.error_type, details=expected.details)
@@ -593,9 +600,10 @@ class Execution(JobInvocation):
         return self._scope().start(InputOperation(question))
 
     async def spawn(
-        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob, limit_s: float
+        self, function: str, job_id: str | None, payload: bytes, call: Step, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
         scope = self._scope()
+        identity = call.identity
         spelling = None
         if job_id is None:
             spelling = f"spawn {function} ".encode() + payload
@@ -608,7 +616,7 @@ class Execution(JobInvocation):
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)
 
-        operation = SpawnOperation(function, identity, spelling, store, limit_s)
+        operation = SpawnOperation(function, identity, spelling, call.checksums if spelling else {}, store, limit_s)
         child: tuple[str, bool] = await scope.start(operation)
         return child
 
@@ -642,6 +650,10 @@ class Execution(JobInvocation):
 
 class _Undecodable(Exception):
     """This worker's code cannot read the job's arguments. A worker with other code may."""
+
+
+class NotReplayable(Exception):
+    """The ``error_type`` of a job that has left its history under ``restart_after_every_step``."""
 
 
 class TimeLimitExceeded(Exception):

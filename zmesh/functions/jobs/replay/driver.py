@@ -267,7 +267,7 @@ class Driver:
                     OperationKind.INPUT,
                 )
                 can_wait = can_wait and is_repeatable and operation.is_alone
-        if can_wait and not self._journal.is_behind:
+        if can_wait and not (self._journal.is_behind or self._attempt.restart):
             self._journal.add(*writes)
             self._journal.flush_soon()
         else:
@@ -277,6 +277,9 @@ class Driver:
                 self.finished.extendleft(reversed(operations))
                 return
             self._attempt.release_isolation()
+        if self._attempt.restart is not None and operations and not self._would_repeat_step(operations):
+            # The restart needs a task outside the attempt, because it cancels this one.
+            await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
         await self._slot.acquire()
         await self._clock.make_room()
         self._recorder.note_wakeups()
@@ -284,6 +287,12 @@ class Driver:
         for operation in operations:
             self._deliver(operation)
         await self._settle_if_concurrent()
+
+    def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
+        """Whether a restart would lose a step of any scope, except one that resumes from its own operations."""
+        others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
+        steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
+        return not all(self._journal.entries_of(step.scope_id) for step in steps)
 
     def _release_held(self) -> bool:
         """Let the held operations run that need not wait any longer. Returns whether there was one."""
@@ -651,11 +660,19 @@ def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)
     found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
+    difference = ""
     if new is not None and recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT:
         expected += " with other arguments"
+        paths = [path for path, checksum in new.checksums.items() if checksum not in recorded.checksums]
+        if paths and recorded.checksums:
+            with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
+            difference = (
+                f"The calls differ in {', '.join(paths):.150}. If a library fills in a timestamp or a random id there, "
+                f"identify the call with {with_id}. "
+            )
     return encodable(
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
-        "has not asked for. Roll the code back, or unblock the job to run the new step. If the code has not changed, "
-        "it is not deterministic: get times and random values from a step, and sort sets before you loop over them. "
-        "Workers that are your own programs order their sets alike only if they share a PYTHONHASHSEED"
+        f"has not asked for. {difference}Roll the code back, or unblock the job to run the new step. If the code has "
+        "not changed, it is not deterministic: get times and random values from a step, and sort sets before you loop "
+        "over them. Workers that are your own programs order their sets alike only if they share a PYTHONHASHSEED"
     )

@@ -79,6 +79,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     changes: bytes = b""  # what the step has changed in its arguments
     occurrence: int = 0  # of its identity; 0 before format 6
     origin: CallOrigin = CallOrigin()
+    checksums: tuple[int, ...] = ()  # They only serve to name the argument that differs in a blocked job.
 
     @property
     def is_listed(self) -> bool:

@@ -109,6 +109,9 @@ class Lifecycle:
         if task is not None:
             self._others[owner] = task
 
+    def tracked(self) -> list[object]:
+        return list(self._others)
+
     def untrack(self, owner: object) -> None:
         self._others.pop(owner, None)
 

@@ -95,6 +95,7 @@ class Namesakes:
         "_by_call",
         "_calls",
         "_first_task",
+        "_is_volatile",
         "_occurrence",
         "_recorded",
         "_retries",
@@ -107,6 +108,7 @@ class Namesakes:
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
         self.is_shared = False  # by several tasks
         self.is_stable = False  # a call has had its recorded arguments again
+        self._is_volatile = False  # A task has got its own entry with other arguments, such as a new timestamp.
         self.digest = digest
         self._occurrence = 0
         self._first_task: bytes | None = None
@@ -156,6 +158,9 @@ class Namesakes:
     def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
         """Other arguments may mean that tasks have traded their work, unless only the body's own task makes calls."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
+        if self._is_volatile and not (is_certain or self.is_stable):
+            # The driver would decide as it did before, but might first wait for seconds.
+            is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
     def take_new(self) -> Name:
@@ -179,6 +184,7 @@ class Namesakes:
     def claim(self, name: Name, origin: CallOrigin) -> Name:
         recorded = self._recorded[name]
         self.is_stable = self.is_stable or recorded.arguments == origin.arguments
+        self._is_volatile = recorded.task == origin.task and recorded.arguments != origin.arguments
         self._unclaimed[recorded.task].remove(name)
         if not self._unclaimed[recorded.task]:
             del self._unclaimed[recorded.task]

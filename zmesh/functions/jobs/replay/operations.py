@@ -121,6 +121,7 @@ class StepOperation(Work):
         self.legacy_identity = step.legacy_identity
         self.spelling = step.spelling
         self.fingerprint = step.fingerprint
+        self.checksums = step.checksums
         self.function = step.call.func
         self._invocation = invocation
         self._step = step
@@ -368,10 +369,12 @@ class SpawnOperation(Work):
         function: str,
         identity: bytes,
         spelling: bytes | None,
+        checksums: dict[str, int],
         spawn: Callable[[Work], Awaitable[tuple[str, bool]]],
         limit_s: float,
     ) -> None:
         self.spelling = spelling
+        self.checksums = checksums
         self.title = function
         self.label = function
         self.identity = b"spawn " + identity

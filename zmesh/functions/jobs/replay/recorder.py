@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -41,6 +42,7 @@ class JobOperation:
     legacy_identity: bytes | None = None  # under which workers of earlier versions look for it
     spelling: bytes | None = None  # a call that is written like a recorded one keeps the identity of that
     fingerprint = b""  # the arguments that are not part of its identity
+    checksums: Mapping[str, int] = {}  # The other arguments have one checksum per path.
 
     # The scope sets the rest.
     has_started = False  # in this attempt
@@ -141,6 +143,7 @@ class Recorder:
             digest=name.digest,
             occurrence=0 if operation.namesakes is None else name.occurrence,
             origin=operation.origin,
+            checksums=tuple(operation.checksums.values()),
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
         )
 

@@ -2,8 +2,8 @@
 
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
 name of its form. Restoring one imports no class: it builds the annotation's classes and their subclasses, enums and
-named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md). The parts of an exception
-have *exact* snapshots, which also build the loaded classes with fields that no annotation names.
+named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md). For an exception,
+a type variable and the result of ``as_step``, it also builds the loaded classes with fields that no annotation names.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ import sys
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from functools import cached_property
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from zmesh.functions.values import arrays, classes, wire
-from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types
+from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
 from zmesh.functions.values.loading import Loader, new_instance
 from zmesh.functions.values.mismatch import MISSING, Mismatch, warn_once
 from zmesh.functions.values.resolver import resolve
@@ -49,14 +50,17 @@ _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, di
 class Snapshots:
     """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
 
-    def __init__(self, *kinds: Type, is_exact: bool = False) -> None:
-        """With ``is_exact``, a value whose class would not be restored is refused."""
+    def __init__(self, *kinds: Type, is_exact: bool = False, keeps_classes: bool = False) -> None:
+        """Both options keep the classes that no annotation names. ``is_exact`` refuses a value where that fails."""
+        self._keeps_classes = keeps_classes or is_exact
         self._is_exact = is_exact
         self._kinds = kinds
         self._by_subclass: dict[type, Snapshots] = {}
         types = [each for kind in kinds for each in all_types(kind)]
         self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
-        self._classes = tuple(each.cls for each in self._records)
+        self._classes = tuple(
+            dict.fromkeys(cls for each in self._records for cls in (each.cls, generic_origin(each.cls)))
+        )
         self._enums = [each.cls for each in types if isinstance(each, Scalar) and issubclass(each.cls, enum.Enum)]
         choices = [choice for each in types if isinstance(each, Scalar) for choice in each.choices]
         self._enums += [type(choice) for choice in choices if isinstance(choice, enum.Enum)]
@@ -86,8 +90,26 @@ class Snapshots:
             return self
         if cls not in self._by_subclass:
             kind = classes.type_of(cls)
-            self._by_subclass[cls] = self if kind is None else Snapshots(*self._kinds, kind, is_exact=self._is_exact)
+            options = {"is_exact": self._is_exact, "keeps_classes": self._keeps_classes}
+            self._by_subclass[cls] = self if kind is None else Snapshots(*self._kinds, kind, **options)
         return self._by_subclass[cls]
+
+    def _for_field(self, cls: Any, name: str) -> Snapshots:
+        """A field such as ``parsed: T`` of a generic model has an instance whose class no annotation names."""
+        if self._keeps_classes or not wire.is_model(cls):
+            return self
+        origin: Any = generic_origin(cls)
+        hint = getattr(origin.model_fields.get(name), "annotation", None)
+        return self._keeping_classes if isinstance(hint, TypeVar) or getattr(hint, "__parameters__", ()) else self
+
+    @cached_property
+    def _keeping_classes(self) -> Snapshots:
+        return Snapshots(*self._kinds, keeps_classes=True)
+
+    def _keeps_undeclared(self, cls: Any) -> bool:
+        if not (self._keeps_classes and _has_fields(cls)):
+            return False
+        return self._is_exact or (self._can_find(cls) and classes.type_of(cls) is not None)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -128,7 +150,7 @@ class Snapshots:
         if cls is collections.defaultdict and value.default_factory in _FACTORIES.values():
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
-        if isinstance(value, self._classes) or (self._is_exact and _has_fields(cls)):
+        if isinstance(value, self._classes) or self._keeps_undeclared(cls):
             return self._instance_form(value, value._asdict() if is_named_tuple else fields_of(value) or {})
         if isinstance(value, enum.Enum) and self._can_find(cls):
             return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
@@ -151,7 +173,7 @@ class Snapshots:
         forms = {}
         for name, part in fields.items():
             try:
-                forms[name] = inner._form(part)
+                forms[name] = inner._for_field(cls, name)._form(part)
             except TypeError as error:
                 if self._is_exact or declared is None or any(field.name == name for field in declared.fields):
                     raise
@@ -167,6 +189,11 @@ class Snapshots:
         if isinstance(value, msgspec.Struct | msgspec.Raw | enum.Enum | datetime.date | datetime.time | uuid.UUID):
             decoded = wire.Decoded(wire.write(value), is_json=False)
             return wire.untyped(decoded.value)
+        if _has_fields(type(value)):
+            warn_once(
+                f"an instance of {classes.full_name(type(value))!r} is recorded as a dict, because no annotation names "
+                "its class. If a step returns it, annotate that function or wrap it with zmesh.as_step"
+            )
         fields = None if wire.is_model(type(value)) else fields_of(value)
         return wire.plain(value) if fields is None else fields
 
@@ -174,7 +201,8 @@ class Snapshots:
         return [self._form(each) for pair in mapping.items() for each in pair]
 
     def _can_find(self, cls: type) -> bool:
-        return self._find(cls.__module__, cls.__qualname__) is cls
+        found = self._find(cls.__module__, cls.__qualname__)
+        return found is not None and generic_origin(found) is generic_origin(cls)
 
     def _reference(self, cls: type) -> tuple[str, str]:
         if not self._can_find(cls):
@@ -198,6 +226,9 @@ class Snapshots:
         namesakes = [cls for cls in known if cls.__qualname__ == qualified_name]
         if found in namesakes or (isinstance(found, type) and not namesakes):
             return found
+        # pydantic creates a class such as ``Parsed[str]`` on first use, so a new worker may have only ``Parsed``.
+        if not namesakes and "[" in qualified_name:
+            return self._find(module, qualified_name.partition("[")[0])
         return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
 
     def _class(self, module: str, qualified_name: str, base: Any) -> Any:
@@ -250,7 +281,7 @@ class Snapshots:
         bases = [note.removeprefix(_BASE).partition(":") for note in notes if note.startswith(_BASE)]
         cls = self._find(module, qualified_name)
         try:
-            if not (self._is_exact and _has_fields(cls)):
+            if not (self._keeps_classes and _has_fields(cls)):
                 cls = self._class(module, qualified_name, self._classes)
             return self._instance(cls, fields, given)
         except Mismatch as error:
@@ -271,7 +302,8 @@ class Snapshots:
         record = next((each for each in inner._records if each.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
         names = {field.name for field in record.fields}
-        values = {name: inner._value(part) for name, part in fields.items() if name in names or record.keeps_unknown}
+        known = [name for name in fields if name in names or record.keeps_unknown]
+        values = {name: inner._for_field(cls, name)._value(fields[name]) for name in known}
         if record.flavor is Flavor.MODEL:
             for field in record.fields:
                 if field.is_required and field.name not in values:

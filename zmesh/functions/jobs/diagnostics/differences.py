@@ -1,0 +1,51 @@
+"""Finds the arguments and fields in which a call differs from a recorded one.
+
+The history has only a checksum for each. The result goes into a status, which more people may read than a job's data.
+So a path has only the names of parameters and fields, and never a value or the key of a dict.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from zmesh.functions.encoding import Mismatch
+from zmesh.functions.values.recording.canonical import canonical
+from zmesh.functions.values.wire import fields_of
+
+MAX_PATHS: Final = 64
+"""The most checksums that are stored for one call. Beyond that, fields share the checksum of their parent."""
+
+
+def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
+    """A checksum for each path, such as ``messages.parts.timestamp``. All items of a list or dict share one path."""
+    checksums: dict[str, int] = {}
+    pending = deque(arguments)
+    while pending and len(checksums) < MAX_PATHS:
+        path, value = pending.popleft()
+        columns: dict[str, list[Any]] = {}
+        rest = _without_instances(value, columns)
+        if len(checksums) + len(pending) + len(columns) < MAX_PATHS:
+            pending += [(f"{path}.{name}", column) for name, column in columns.items()]
+            value = rest
+        with suppress(Mismatch):
+            checksums[path] = zlib.crc32(canonical((path, value)))
+    return checksums
+
+
+def _without_instances(value: Any, columns: dict[str, list[Any]]) -> Any:
+    """Replace each instance by the name of its class, and add its fields to ``columns``."""
+    if isinstance(value, list | tuple):
+        return [_without_instances(item, columns) for item in value]
+    if isinstance(value, Mapping):
+        return {key: _without_instances(item, columns) for key, item in value.items()}
+    fields = fields_of(value)
+    # The names of a model's extra fields are data.
+    if fields is None or getattr(value, "__pydantic_extra__", None):
+        return value
+    for name, part in fields.items():
+        columns.setdefault(name, []).append(part)
+    return type(value).__name__

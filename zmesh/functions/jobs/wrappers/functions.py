@@ -1,0 +1,88 @@
+"""``as_step``: wraps a function so that each call is a step of the job that makes it."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import wraps
+from typing import Any, TypeVar, overload
+
+from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
+from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.jobs.execution import Execution, JobScope
+from zmesh.functions.jobs.replay.scope import SCOPE
+from zmesh.functions.signatures import context_parameter, declared_signature
+from zmesh.functions.steps import Step
+
+R = TypeVar("R")
+
+
+@overload
+def as_step(function: Callable[..., Awaitable[R]], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
+@overload
+def as_step(function: Callable[..., R], /) -> Callable[..., Coroutine[Any, Any, R]]: ...
+@exported_from("zmesh")
+def as_step(function: Any, /) -> Any:
+    """Make each call of a function a step of the calling job, for example when an agent framework calls a tool.
+
+        agent = Agent(model, tools=[zmesh.as_step(search), zmesh.as_step(mesh.remote(weather))])
+
+    The step's id is the function's name, so its arguments may contain timestamps, random ids and clients. Instances
+    in its result keep their classes, even without an annotation. Outside a job, the function is simply called.
+
+    Args:
+        function: A sync or async function, or a remote. If its first parameter is a ``zmesh.Context``, zmesh supplies
+            that argument and hides the parameter. Such a function can only be called in a job.
+
+    Returns:
+        An async function with the same name, docstring and parameters.
+
+    Raises:
+        UsageError: The argument is a generator function, or is not a function.
+    """
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if is_generator or not (callable(function) and hasattr(function, "__name__")):
+        raise UsageError(
+            f"as_step() takes a named function that returns its result, not {function!r:.100}. For a tool, put "
+            "@zmesh.as_step below the framework's decorator"
+        )
+    name = function.__name__
+    hidden = context_parameter(function)
+
+    @wraps(function, updated=())
+    async def wrapper(*args: Any, **kwargs: Any) -> Any:
+        caller = calling_job(name)
+        if caller is not None:
+            job, scope = caller
+            args = (scope.attempt.context.server.new_context(job), *args) if hidden else args
+            return await job.step(Step(function, args, kwargs, name, keeps_classes=True))
+        if hidden:
+            raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
+        result = await asyncio.to_thread(function, *args, **kwargs)
+        return await result if inspect.isawaitable(result) else result
+
+    if hidden:
+        signature = declared_signature(function)
+        vars(wrapper)["__signature__"] = signature.replace(parameters=list(signature.parameters.values())[1:])
+        wrapper.__annotations__ = {key: hint for key, hint in wrapper.__annotations__.items() if key != hidden}
+    return wrapper
+
+
+def calling_job(step_name: str) -> JobScope | None:
+    """The job that records the current call. Raises ``UsageError`` if a job makes the call but cannot record it."""
+    job = RUNNING_JOB.get()
+    scope = SCOPE.get()
+    if not isinstance(job, Execution) or scope is None:
+        return None
+    # A stopped attempt cancels its steps, so a task that it has left behind cannot continue unrecorded.
+    if scope.attempt.lifecycle.loop is asyncio.get_running_loop():
+        return JobScope(job, scope)
+    # In the thread of a sync step, the result of that step covers the call.
+    if scope.id:
+        return None
+    raise UsageError(
+        f"the step {step_name} must run on its job's event loop: define the job with 'async def', and await the call "
+        "instead of using run_sync or asyncio.run"
+    )

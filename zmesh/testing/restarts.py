@@ -1,0 +1,30 @@
+"""``restart_after_every_step``: finds jobs that cannot be replayed, before a crash does."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+
+from zmesh.base.public import exported_from
+from zmesh.functions.jobs.execution import current_scope
+from zmesh.functions.middleware import CallInfo
+
+
+@exported_from("zmesh.testing")
+async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
+    """Middleware that restarts a job after each step, answer, sleep, spawn and result of a child.
+
+        local_mesh.serve(report, chapter, middleware=[restart_after_every_step])
+        assert local_mesh.remote(report).spawn("bees").result(timeout_s=30) == "done"
+
+    Each restart replays the stored history. A job that would be blocked fails instead, so ``result()`` raises
+    ``HandlerFailed`` with the reason. Concurrent steps finish before the restart, so no step runs twice, unless it has
+    operations of its own. This works on any node, real or simulated.
+
+    Args:
+        call: The call, job or step that the middleware surrounds. zmesh supplies it.
+    """
+    current = current_scope()
+    if call.kind == "job" and current is not None:
+        current.scope.attempt.restart_after_each_turn(partial(current.execution.hand_over, 0, waits_for_threads=False))
+    yield
