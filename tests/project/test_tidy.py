@@ -53,6 +53,7 @@ AWAITED_TASKS = {
     "zmesh/functions/jobs/output/reader.py": 2,
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
+    "zmesh/functions/jobs/wrappers/http.py": 1,
     "zmesh/functions/jobs/workers/worker.py": 1,
     "zmesh/gateway/http/sse.py": 3,
     "zmesh/gateway/services/functions.py": 1,

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+from contextlib import suppress
 
 import httpx
 import httpx2
@@ -112,6 +113,35 @@ async def test_a_request_that_has_timed_out_is_not_sent_again(mesh, pause_s):
 
     assert await (await spawn_with_restarts(mesh, ask)).result() == "2a\n2b\n2c\n"
     assert server.requests == 2
+
+
+@simulated
+async def test_a_client_that_cancels_its_read_after_the_last_event_keeps_the_reply(mesh):
+    requests = []
+
+    async def events(request):
+        requests.append(request.headers["Accept-Encoding"])
+        for chunk in (b"data: a reply of some length\n\ndata: [DO", b"NE]\n", b"\n"):
+            yield chunk
+            await asyncio.sleep(0.01)
+        await asyncio.Event().wait()
+
+    headers = {"Content-Type": "text/event-stream"}
+    transport = httpx.MockTransport(lambda request: httpx.Response(200, content=events(request), headers=headers))
+
+    async def ask(context: zmesh.Context) -> str:
+        text = ""
+        async with httpx.AsyncClient(transport=zmesh.step_transport(transport)).stream("GET", URL) as response:
+            chunks = response.aiter_text()
+            while not text.endswith("[DONE]\n\n"):
+                text += await anext(chunks)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.05):
+                    await anext(chunks, None)
+        return await context.step(str, text)
+
+    assert await (await spawn_with_restarts(mesh, ask)).result(1) == "data: a reply of some length\n\ndata: [DONE]\n\n"
+    assert requests == ["identity"]
 
 
 @simulated

@@ -48,4 +48,4 @@ def _without_instances(value: Any, columns: dict[str, list[Any]]) -> Any:
         return value
     for name, part in fields.items():
         columns.setdefault(name, []).append(part)
-    return type(value).__name__
+    return type(value).__name__.partition("[")[0]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import sys
 import zlib
 from collections.abc import AsyncIterator
@@ -27,6 +28,10 @@ from zmesh.functions.steps import Step
 STREAMED_TYPES: Final = ("text/event-stream", "application/x-ndjson")
 # The body of a failed response is an argument of a recorded exception, and must fit even if it cannot be compressed.
 MAX_FAILED_BODY_BYTES: Final = MAX_VALUE_BYTES - 1024
+# After this event, OpenAI's client waits only briefly and then cancels its read, which would abandon the step. So the
+# event is withheld until the step is recorded. The server gets a moment to end the body, to keep the connection.
+LAST_EVENT: Final = re.compile(rb"\ndata: ?\[DONE]")
+END_OF_BODY_S: Final = 0.1
 T = TypeVar("T")
 
 
@@ -78,6 +83,8 @@ class _StepTransport:
         if caller is None:
             return await self._transport.handle_async_request(request)
         await request.aread()
+        # Compression would hide the last event.
+        request.headers["Accept-Encoding"] = "identity"
         httpx = sys.modules[type(request).__module__.partition(".")[0]]
         body = _stream_class(httpx.AsyncByteStream)(caller.execution, step_id, self._transport, request)
         status, headers = await body.next_part()
@@ -113,6 +120,7 @@ class _ResponseStream:
         # The first part is the status with the headers. Chunks follow, and then None.
         self._parts: asyncio.Queue[Any] = asyncio.Queue()
         self._is_live = False
+        self._passed_bytes = 0
         self._reading: asyncio.Timeout | None = None
         self._error: BaseException | None = None
         digest = hashlib.sha256(request.url.raw_path + request.content).digest()
@@ -133,9 +141,9 @@ class _ResponseStream:
                     async for chunk in response.stream:
                         body += chunk
                         if self._is_live:
-                            self._parts.put_nowait(chunk)
+                            self._pass_on(body)
             except Exception as error:
-                if not (self._reading and self._reading.expired()):
+                if self._reading is None or self._reading.when() is None:
                     raise FailedResponse(*head, zlib.compress(body[:MAX_FAILED_BODY_BYTES])) from error
             finally:
                 self._reading = None
@@ -143,15 +151,27 @@ class _ResponseStream:
             raise FailedResponse(*head, zlib.compress(body[:MAX_FAILED_BODY_BYTES]))
         return RecordedResponse(*head, zlib.compress(body))
 
+    def _pass_on(self, body: bytearray) -> None:
+        if LAST_EVENT.search(body, self._passed_bytes - len(LAST_EVENT.pattern)):
+            self._stop_reading(END_OF_BODY_S)
+        else:
+            self._parts.put_nowait(bytes(body[self._passed_bytes :]))
+            self._passed_bytes = len(body)
+
+    def _stop_reading(self, after_s: float) -> None:
+        if self._reading is not None and self._reading.when() is None:
+            self._reading.reschedule(asyncio.get_running_loop().time() + after_s)
+
     def _on_outcome(self, task: asyncio.Task[RecordedResponse]) -> None:
         self._error = asyncio.CancelledError() if task.cancelled() else task.exception()
         recorded = task.result() if self._error is None else None
         if isinstance(self._error, FailedResponse):
             recorded = RecordedResponse(*self._error.args)
             self._error = self._error.__cause__
-        if recorded is not None and not self._is_live:
-            self._parts.put_nowait((recorded.status, recorded.headers))
-            self._parts.put_nowait(zlib.decompress(recorded.compressed_body))
+        if recorded is not None:
+            if not self._is_live:
+                self._parts.put_nowait((recorded.status, recorded.headers))
+            self._parts.put_nowait(zlib.decompress(recorded.compressed_body)[self._passed_bytes :])
         self._parts.put_nowait(None)
 
     async def next_part(self) -> Any:
@@ -173,8 +193,7 @@ class _ResponseStream:
         if is_cancelled() or self._task.cancelling():
             self._task.cancel()
             return
-        if self._reading is not None:
-            self._reading.reschedule(0)
+        self._stop_reading(0)
         with suppress(FailedResponse):
             await self._task
 
