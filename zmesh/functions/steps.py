@@ -131,7 +131,7 @@ class Step:
             self.is_plain = False
             self._reader = reader_of(Any) if work._signature is None else work._signature.result
             self._parameters = _parameters_of_remote(work._signature)
-        elif isinstance(self.call.func, FunctionProxy):
+        elif issubclass(type(work), FunctionProxy):
             # Stored histories identify a blocking remote by its class, and its arguments as they were passed.
             self.name = type(work).__name__
             self.label = qualified_name(type(work))
