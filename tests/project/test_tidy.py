@@ -54,7 +54,6 @@ AWAITED_TASKS = {
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
     "zmesh/functions/jobs/wrappers/http.py": 1,
-    "zmesh/functions/jobs/workers/worker.py": 1,
     "zmesh/gateway/http/sse.py": 3,
     "zmesh/gateway/services/functions.py": 1,
     "zmesh/gateway/services/mesh_view.py": 1,
@@ -65,7 +64,7 @@ AWAITED_TASKS = {
     "zmesh/messaging/routes/router.py": 1,
     "zmesh/node/joining.py": 2,
     "zmesh/base/process/loop.py": 1,
-    "zmesh/base/process/tasks.py": 1,
+    "zmesh/base/process/tasks.py": 2,
     "zmesh/registry/health.py": 1,
 }
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")

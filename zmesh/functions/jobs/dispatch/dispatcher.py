@@ -1,4 +1,4 @@
-"""``Dispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot."""
+"""``JobDispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class _OpenOffer(NamedTuple):
     expires_at: float
 
 
-class Dispatcher:
+class JobDispatcher:
     """Offers jobs in round-robin order to the workers that have free slots, and tells them when their jobs change.
 
     An offer is only advice: the worker's claim checks the job and the limits in the store. So the dispatcher stores

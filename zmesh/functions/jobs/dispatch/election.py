@@ -13,7 +13,7 @@ from zmesh.base.process.tasks import race
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
 from zmesh.functions.jobs.dispatch.client import DispatchClient
-from zmesh.functions.jobs.dispatch.dispatcher import Dispatcher
+from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
 from zmesh.functions.jobs.records import item_at, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
@@ -48,11 +48,11 @@ class DispatcherElection:
         context: WorkerContext,
         workers: Mapping[str, KeyValue],
         client: DispatchClient,
-        new_dispatcher: Callable[[], Dispatcher],
+        new_dispatcher: Callable[[], JobDispatcher],
     ) -> None:
         """``workers`` has the registrations, by name."""
         self.key = context.store.keys.dispatcher + context.settings.fingerprint
-        self.dispatcher: Dispatcher | None = None  # this worker's own
+        self.dispatcher: JobDispatcher | None = None  # this worker's own
         self._name = name
         self._strong = context.store.strong
         self._queue_prefix = context.store.keys.live

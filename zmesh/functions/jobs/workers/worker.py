@@ -18,7 +18,7 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, NetworkError
 from zmesh.functions.jobs.children import StoreOf, retry_children
 from zmesh.functions.jobs.dispatch.client import DispatchClient
-from zmesh.functions.jobs.dispatch.dispatcher import Dispatcher
+from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
 from zmesh.functions.jobs.dispatch.election import DispatcherElection
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.execution import Execution
@@ -86,7 +86,7 @@ class Worker:
         self._watchdog = QueueWatchdog(name, context.store)
         self._limits = HeldLimits(name, context.store)
         self._client = DispatchClient(name, context, shared.channel, self._may_claim)
-        new_dispatcher = partial(Dispatcher, name, context, shared.channel, self._watchdog)
+        new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
         self._election = DispatcherElection(name, context, self._workers, self._client, new_dispatcher)
 
         # The jobs of this worker, by id.
