@@ -222,3 +222,10 @@ async def test_nearly_full_queue_is_reported_until_it_has_room(mesh):
     await node.serve(keep)
     await asyncio.sleep(5)
     assert problems(node) == problems(caller) == {}
+
+
+@simulated
+async def test_raised_durable_limit_raises_the_default_budget(mesh):
+    node = await mesh.node("worker", durable_limit_bytes=4096 * MIB)
+    await node.state.strong("key").put(b"")
+    assert (await node.state.strong_usage()).limit_bytes == 8192 * MIB
