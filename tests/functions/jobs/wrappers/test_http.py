@@ -63,7 +63,8 @@ async def test_a_replay_gets_the_recorded_responses(mesh, package):
     job = await spawn_with_restarts(mesh, ask)
     assert await job.result() == [[201, "x", "7", 0], [429, "y", "7", 0], [200, "3a\n3b\n3c\n", None, 0]]
     assert (server.requests, (await job.status()).starts) == (3, 4)
-    assert {step.name for step in await job.steps()} == {"POST 127.0.0.1"}
+    first, _ = await job.steps()
+    assert (first.name, first.result) == ("POST 127.0.0.1", "HTTP 201: x")
 
 
 @pytest.mark.parametrize("failure", [500, httpx.ConnectError("refused"), httpx.ReadError("reset")], ids=repr)

@@ -96,6 +96,10 @@ class RecordedResponse(NamedTuple):
     headers: list[tuple[bytes, bytes]]
     compressed_body: bytes
 
+    def __repr__(self) -> str:
+        """The job's timeline shows this."""
+        return f"HTTP {self.status}: {zlib.decompress(self.compressed_body).decode(errors='replace')}"
+
 
 class FailedResponse(Exception):
     """An error status or a broken stream. It is recorded as an exception, so that a retry of the job asks again.
