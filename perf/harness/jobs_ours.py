@@ -12,12 +12,15 @@ from typing import Any
 
 import zmesh
 from harness import jobs_rivals
+from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
 from harness.mesh import config_of
-from harness.runner import Channel, Job, Role, run_on_loop
+from harness.runner import Channel, Job, Role, latency_values, run_on_loop
+from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 
 AT_ONCE = 50  # jobs with steps
 SPAWNS = 200  # in flight
 LOOK_S = 0.05
+TOKENS_PER_SECOND = 50
 began_ns = zmesh.function(durable=True)(jobs_rivals.began_ns)
 
 
@@ -59,6 +62,36 @@ async def victim(context: zmesh.Context) -> int:
     return time.monotonic_ns()
 
 
+@zmesh.function(durable=True, concurrency=1000)
+async def emits(context: zmesh.Context, tokens: int) -> None:
+    """Emit tokens from a step, as a model call would. Each token is the time at which it was due."""
+
+    async def generate() -> None:
+        started_ns = time.monotonic_ns()
+        for number in range(tokens):
+            due_ns = started_ns + number * 10**9 // TOKENS_PER_SECOND
+            await asyncio.sleep((due_ns - time.monotonic_ns()) / 1e9)
+            context.emit(due_ns)
+
+    await context.step(generate)
+
+
+def define_task(name: str, **options: Any) -> Any:
+    """Define a durable function that sleeps, and then records its end time."""
+
+    async def task(duration_s: float, data: bytes = b"") -> int:
+        await asyncio.sleep(duration_s)
+        record_end()
+        return len(data)
+
+    return zmesh.function(durable=True, name=name, **options)(task)
+
+
+unlimited = define_task("unlimited")
+one_slot = define_task("one_slot", concurrency=1)
+rate_limited = define_task("rate_limited", rate_limit=f"{SLOW_RATE}/second")
+
+
 class Orders:
     """Each method is an order, and returns the answer."""
 
@@ -66,6 +99,7 @@ class Orders:
         self._network = network
         self._held: list[Callable[[], bool]] = []
         self._victim: zmesh.Job[int] | None = None
+        self._failed_claims = 0
 
     async def serve(self, name: str) -> None:
         self._served = await self._network.serve(globals()[name])
@@ -86,7 +120,40 @@ class Orders:
             "cpu_us": time.process_time() * 1e6,
             "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
             "peak_megabytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
+            "failed_claims": self._failed_claims,
         }
+
+    async def count_failed_claims(self) -> None:
+        """Wrap the transaction that claims a job, because no public statistic counts its failures."""
+        write = ClaimRequest.write
+
+        async def write_and_count(request: ClaimRequest) -> Any:
+            record = await write(request)
+            if record is None:
+                self._failed_claims += 1
+            return record
+
+        ClaimRequest.write = write_and_count  # type: ignore[method-assign, assignment]
+
+    async def load(self, name: str, jobs: str, workers: str) -> None:
+        remotes = {each: self._network.remote(globals()[each]) for each in ("unlimited", "one_slot", "rate_limited")}
+        await spawn_load(lambda each, duration_s: remotes[each].spawn(duration_s), name, int(jobs), int(workers))
+
+    async def queue_tasks(self, name: str, count: str, duration_s: str, size: str) -> None:
+        remote = self._network.remote(define_task(name))
+        data = os.urandom(int(size))
+        await _many(lambda _: remote.spawn(float(duration_s), data), int(count))
+
+    async def read_output(self, jobs: str, tokens: str) -> dict[str, float]:
+        """Spawn jobs that emit tokens, and return the percentiles of the tokens' delays."""
+
+        async def read(_: int) -> list[int]:
+            job = await self._network.remote(emits).spawn(int(tokens))
+            return [time.monotonic_ns() - item.value async for item in job.stream()]
+
+        delays_ns = [delay_ns for each in await _many(read, int(jobs)) for delay_ns in each]
+        assert len(delays_ns) == int(jobs) * int(tokens)
+        return latency_values(delays_ns)
 
     async def take_steps(self, count: str) -> None:
         jobs = await _many(lambda _: self._network.remote(steps).spawn(int(count)), AT_ONCE)

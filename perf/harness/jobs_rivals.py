@@ -6,6 +6,7 @@ over Unix sockets. A job is stored before ``spawn`` returns, is run again if its
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import importlib
 import os
@@ -20,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
 from harness.rivals import RIVALS, RivalMissing
 from harness.runner import START_S, Channel, Job, Role, latency_values
 from harness.servers import SERVERS
@@ -128,8 +130,10 @@ def dbos_spawn(channel: Channel, job: Job) -> None:
 
 
 @contextlib.contextmanager
-def redis(home: Path) -> Iterator[str]:
-    options = {"port": 0, "unixsocket": home / "socket", "dir": home, "appendonly": "yes", "appendfsync": "always"}
+def redis(home: Path, port: int = 0) -> Iterator[str]:
+    """Run Redis, and yield the path of its Unix socket. It also listens on ``port``, unless that is 0."""
+    options = {"bind": "127.0.0.1", "port": port, "unixsocket": home / "socket", "dir": home}
+    options |= {"appendonly": "yes", "appendfsync": "always"}
     words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
     libraries = os.environ | {"LD_LIBRARY_PATH": str(SERVERS / "redis/usr/lib/x86_64-linux-gnu")}
     with _server([RIVALS["redis"].install(), *words, "--save", ""], home / "socket", signal.SIGTERM, env=libraries):
@@ -149,10 +153,14 @@ def celery_work(channel: Channel, job: Job) -> None:
     """``job.pattern`` is the pool. The script ends it with SIGTERM."""
     app, _ = _celery(job)
     channel.tell(address=job.address)
+    _run_celery_worker(app, "--pool", job.pattern)
+
+
+def _run_celery_worker(app: Any, *options: str) -> None:
     lean = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel", "ERROR"]
     os.environ["C_FORCE_ROOT"] = "1"
     sys.stdout = sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115  # for its banner, until the process ends
-    app.worker_main(["--quiet", "worker", "--pool", job.pattern, *lean])
+    app.worker_main(["--quiet", "worker", *options, *lean])
 
 
 def celery_spawn(channel: Channel, job: Job) -> None:
@@ -160,9 +168,45 @@ def celery_spawn(channel: Channel, job: Job) -> None:
     tell_figures(lambda: task.delay().get, channel, job)
 
 
+def _celery_for_loads(job: Job) -> Any:
+    """Define the functions of ``jobs_loads``. Celery's rate limit is per worker, and ``job.count`` is their number."""
+    app = _module("celery").Celery(broker=job.address, backend=job.address)
+    app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
+
+    def task(duration_s: float) -> None:
+        time.sleep(duration_s)
+        record_end()
+
+    app.task(name="unlimited")(task)
+    app.task(name="one_slot")(task)
+    app.task(name="rate_limited", rate_limit=f"{SLOW_RATE / job.count}/s")(task)
+    return app
+
+
+def celery_work_on_loads(channel: Channel, job: Job) -> None:
+    app = _celery_for_loads(job)
+    importlib.import_module("celery.signals").worker_ready.connect(lambda **_: channel.tell(), weak=False)
+    _run_celery_worker(app, "--pool", "solo", "--hostname", f"worker-{job.number}")
+
+
+def celery_spawn_loads(channel: Channel, job: Job) -> None:
+    """Carry out commands of the form ``load NAME JOBS WORKERS``."""
+    app = _celery_for_loads(job)
+
+    async def spawn(function: str, duration_s: float) -> None:
+        app.send_task(function, (duration_s,))
+
+    for command in sys.stdin:
+        _, load, jobs, workers = command.split()
+        asyncio.run(spawn_load(spawn, load, int(jobs), int(workers)))
+        channel.tell()
+
+
 ROLES: dict[str, Role] = {
     "dbos.work": dbos_work,
     "dbos.spawn": dbos_spawn,
     "celery.work": celery_work,
     "celery.spawn": celery_spawn,
+    "celery.work_on_loads": celery_work_on_loads,
+    "celery.spawn_loads": celery_spawn_loads,
 }

@@ -14,8 +14,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
+from harness import jobs_capacity
+from harness.jobs_loads import JOBS_BY_LOAD
+from harness.jobs_nodes import Nodes, order
 from harness.jobs_ours import AT_ONCE
 from harness.jobs_rivals import postgres, postgres_programs, redis
 from harness.rivals import RivalMissing
@@ -58,28 +60,16 @@ GOALS = [
     Goal("delayed", "times_the_other", "", at_most=1.5),
     Goal("keys", "times_the_other", "", at_most=1.5),
     *(Goal(f"tenfold/{what}", "times_the_other", "", at_most=1.5) for what in TENFOLD),
+    Goal("burst/workers", "failed_claims_per_job", "", at_most=0.1),
+    Goal("burst/workers", "kilobytes_per_job", "", at_most=12),
+    Goal("burst/workers", "cpu_us_per_job", "celery", at_most=1),
+    *(Goal(f"{load}/workers", "times_the_other", "", at_most=2) for load in JOBS_BY_LOAD),
+    Goal("copies", "copies_per_link", "", at_most=1.3),
+    Goal("memory/queue", "worker_megabytes", "", at_most=90),
+    Goal("memory/stored", "store_megabytes", "", at_most=250),
+    Goal("killed/dispatcher", "took_s", "", at_most=3),
+    Goal("output", "p99_us", "", at_most=200_000),
 ]
-
-
-class Nodes:
-    """Nodes of one machine, each in a process. The first ones vote."""
-
-    def __init__(self, stack: ExitStack, loop: str, voters: int, others: int) -> None:
-        self.job = Job("zmesh.node", 0, 0, 0, loop=loop, home=stack.enter_context(TemporaryDirectory(prefix="zmesh-")))
-        self.all: list[Process] = []
-        for number in range(voters + others):
-            job = replace(self.job, number=number, pattern="voter" if number < voters else "")
-            self.all.append(stack.enter_context(Process(job)))
-            self.job = self.job.towards(self.all[-1].ask())
-        self.leader = self.all[int(order(self.all[-1], f"voters {voters}")["leader"].rpartition("-")[2])]
-
-    def cpu_us(self) -> float:
-        return float(sum(order(node, "usage")["cpu_us"] for node in self.all))
-
-
-def order(node: Process, words: str) -> dict[str, Any]:
-    node.tell(words)
-    return node.ask(5 * RUN_S)
 
 
 def measure_steps(voters: int, loop: str, scale: float) -> Measured:
@@ -272,6 +262,25 @@ def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
         results.print_case(case)
 
 
+def compare_workers(results: Results, options: argparse.Namespace, loop: str) -> None:
+    """Measure many workers of zmesh and of Celery. The two systems take turns at going first."""
+    loads = [load for load in JOBS_BY_LOAD if results.wants(f"{load}/workers")]
+    if not loads:
+        return
+    contenders = [Contender(OURS, "zmesh,1-voters", dict)]
+    if "celery" in (options.rival or PACKAGES):
+        print(fetch("celery"))
+        contenders.append(Contender("celery", "celery,solo", dict))
+    for _ in range(options.runs):
+        for contender in contenders:
+            costs = jobs_capacity.measure_workers(contender.system, loop, options.scale)
+            for load in loads:
+                results.add(f"{load}/workers", contender, costs[load])
+        contenders.reverse()
+    for load in loads:
+        results.print_case(f"{load}/workers")
+
+
 def run(argv: list[str]) -> int:
     """Run the cases asked for, and show them."""
     parser = benchmark_parser("Jobs: their steps, their take-over, a large backlog, and DBOS and Celery beside them.")
@@ -280,6 +289,7 @@ def run(argv: list[str]) -> int:
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]
     try:
         compare(results, options, loop)
+        compare_workers(results, options, loop)
     except (RivalMissing, ServerMissing) as error:
         sys.exit(f"{sys.argv[0]}: {error}. Name the others with --rival, or say --rival none")
     cases: dict[str, Callable[[str, float], Measured]] = {
@@ -287,6 +297,11 @@ def run(argv: list[str]) -> int:
         "step/3": partial(measure_steps, 3),
         "killed/worker": partial(measure_kill, "worker"),
         "killed/leader": partial(measure_kill, "leader"),
+        "killed/dispatcher": jobs_capacity.measure_dispatcher_failover,
+        "copies": jobs_capacity.measure_copies,
+        "memory/queue": jobs_capacity.measure_queue_memory,
+        "memory/stored": jobs_capacity.measure_stored,
+        "output": jobs_capacity.measure_output,
         "crowd": measure_crowd,
         "delayed": measure_delayed,
         "keys": measure_keys,

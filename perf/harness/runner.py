@@ -450,6 +450,10 @@ UNITS = {
     "stored_p50_us": "us",
     "cpu_us_per_step": "us",
     "cpu_us_per_job": "us",
+    "kilobytes_per_job": "KB",
+    "failed_claims_per_job": "",
+    "copies_per_link": "",
+    "dispatcher_megabytes": "MB",
     "store_megabytes": "MB",
     "worker_megabytes": "MB",
     "peak_growth_megabytes": "MB",
@@ -460,7 +464,7 @@ UNITS = {
     "bytes_per_key": "B",
     "megabytes_grown": "MB",
 }
-RATIO_METRICS = ("jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us")
+RATIO_METRICS = ("jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us", "cpu_us_per_job")
 
 Measured = Mapping[str, float]
 

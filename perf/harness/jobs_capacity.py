@@ -1,0 +1,240 @@
+"""The cases of ``perf/jobs.py`` that grow the number of workers, the queue and the stored data.
+
+Processes talk over TCP, and their traffic is read from the counter of the loopback interface. Nothing else may use that
+interface meanwhile. The CPU time and the traffic of a job exclude what the same processes use while they are idle.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from harness.jobs_loads import END_TIMES_VARIABLE, JOBS_BY_LOAD, end_times
+from harness.jobs_nodes import Nodes, order
+from harness.jobs_rivals import redis
+from harness.runner import CURVE, OURS, RUN_S, Job, Measured, Process, SideFailed
+from harness.servers import free_port
+
+FEW_WORKERS = 4
+MANY_WORKERS = 32
+LONG_QUEUE = 100_000
+FAILOVER_QUEUE = 20_000
+LARGE_VALUE_BYTES = 5_000_000
+LARGE_VALUES = 12
+# The stored gigabyte is spread over several functions, so that no queue reaches its limit.
+STORED_FUNCTIONS = 5
+STORED_JOBS_PER_FUNCTION = 500
+STORED_JOB_BYTES = 400_000
+EMITTING_JOBS = 100
+TOKENS_PER_JOB = 500
+IDLE_SAMPLE_S = 1.5
+# After the last job has returned, its result is still being stored.
+SETTLE_S = 0.5
+POLL_S = 0.05
+
+
+class Usage(NamedTuple):
+    cpu_s: float
+    wire_bytes: float
+
+
+def _loopback_bytes() -> int:
+    return int(Path("/proc/net/dev").read_text().split(" lo:")[1].split()[0])
+
+
+def _children_cpu_s() -> float:
+    """The CPU time of all running child processes, which are the servers, the workers and the caller."""
+    tasks = Path("/proc").glob("[0-9]*/stat")
+    total_s = 0.0
+    for stat in tasks:
+        try:
+            parent = int(stat.read_text().rpartition(")")[2].split()[1])
+        except OSError:
+            continue
+        if parent == os.getpid():
+            # This is the clock id that clock_getcpuclockid(3) returns on Linux. Python does not offer that function.
+            total_s += time.clock_gettime(~int(stat.parent.name) << 3 | 2)
+    return total_s
+
+
+class Meter:
+    """Measures the CPU time and the traffic since its creation."""
+
+    def __init__(self) -> None:
+        self._start = Usage(_children_cpu_s(), _loopback_bytes())
+        self._started_at = time.monotonic()
+
+    def read(self, idle_per_second: Usage) -> Usage:
+        elapsed_s = time.monotonic() - self._started_at
+        return Usage(
+            _children_cpu_s() - self._start.cpu_s - idle_per_second.cpu_s * elapsed_s,
+            _loopback_bytes() - self._start.wire_bytes - idle_per_second.wire_bytes * elapsed_s,
+        )
+
+
+def _idle_per_second(scale: float) -> Usage:
+    """Return the quietest of three samples, because processes that have just started are not idle yet."""
+    sample_s = IDLE_SAMPLE_S * min(1.0, scale)
+    samples = []
+    for _ in range(3):
+        meter = Meter()
+        time.sleep(sample_s)
+        samples.append(meter.read(Usage(0, 0)))
+    return Usage(*(min(column) / sample_s for column in zip(*samples, strict=True)))
+
+
+@contextmanager
+def _measurement() -> Iterator[ExitStack]:
+    """Create the file of end times, and yield the stack that stops the measurement's processes."""
+    with ExitStack() as stack:
+        path = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")), "end-times")
+        path.touch()
+        os.environ[END_TIMES_VARIABLE] = str(path)
+        yield stack
+
+
+def _wait_for_ends(count: int) -> None:
+    deadline = time.monotonic() + RUN_S
+    while len(end_times()) < count:
+        if time.monotonic() > deadline:
+            raise SideFailed(f"only {len(end_times())} of {count} jobs have ended after {RUN_S:g} s")
+        time.sleep(POLL_S)
+
+
+def _run_jobs(caller: Process, command: str, jobs: int) -> None:
+    goal = len(end_times()) + jobs
+    order(caller, command)
+    _wait_for_ends(goal)
+    time.sleep(SETTLE_S)
+
+
+def _start_zmesh(stack: ExitStack, loop: str, workers: int) -> tuple[Process, list[Process]]:
+    """Start one voter, and return the caller and the workers."""
+    nodes = Nodes(stack, loop, 1, workers + 1, CURVE)
+    for worker in nodes.all[1:-1]:
+        for command in ("count_failed_claims", "serve unlimited", "serve one_slot", "serve rate_limited"):
+            order(worker, command)
+    for node in nodes.all:
+        stack.callback(node.kill)
+    return nodes.all[-1], nodes.all[1:-1]
+
+
+def _start_celery(stack: ExitStack, workers: int) -> Process:
+    """Start Redis and the workers, and return the caller."""
+    port = free_port()
+    stack.enter_context(redis(Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-"))), port))
+    job = Job("celery.work_on_loads", workers, 0, 0, address=f"redis://127.0.0.1:{port}")
+    processes = [stack.enter_context(Process(job.numbered(number))) for number in range(workers)]
+    for process in processes:
+        stack.callback(process.kill)
+        process.ask(RUN_S)
+    return stack.enter_context(Process(replace(job, role="celery.spawn_loads")))
+
+
+def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[str, dict[str, float]]:
+    with _measurement() as stack:
+        caller, claimants = (
+            _start_zmesh(stack, loop, workers) if system == OURS else (_start_celery(stack, workers), [])
+        )
+
+        def failed_claims() -> float:
+            return float(sum(order(worker, "usage")["failed_claims"] for worker in claimants))
+
+        # The first burst only warms the processes up.
+        _run_jobs(caller, f"load burst {2 * workers} {workers}", 2 * workers)
+        idle = _idle_per_second(scale)
+        costs = {}
+        for load, usual_jobs in JOBS_BY_LOAD.items():
+            jobs = max(2, int(usual_jobs * scale))
+            failed_before = failed_claims()
+            meter = Meter()
+            _run_jobs(caller, f"load {load} {jobs} {workers}", jobs)
+            usage = meter.read(idle)
+            costs[load] = {
+                "cpu_us_per_job": usage.cpu_s * 1e6 / jobs,
+                "kilobytes_per_job": usage.wire_bytes / 1000 / jobs,
+                "failed_claims_per_job": (failed_claims() - failed_before) / jobs,
+            }
+        return costs
+
+
+def measure_workers(system: str, loop: str, scale: float) -> dict[str, Measured]:
+    """Return the cost of a job with many workers for each load, and its CPU time relative to that with few workers."""
+    few = _costs_by_load(system, max(1, int(FEW_WORKERS * min(1.0, scale))), loop, scale)
+    many = _costs_by_load(system, max(2, int(MANY_WORKERS * min(1.0, scale))), loop, scale)
+    return {
+        load: {**cost, "times_the_other": cost["cpu_us_per_job"] / few[load]["cpu_us_per_job"]}
+        for load, cost in many.items()
+    }
+
+
+def measure_copies(loop: str, scale: float) -> Measured:
+    """Divide the traffic of large arguments by their size, and by the four links that they have to cross.
+
+    Those links lead from the caller to the Raft leader, and from there to two followers and to the worker.
+    """
+    jobs = max(1, int(LARGE_VALUES * scale))
+    with _measurement() as stack:
+        nodes = Nodes(stack, loop, 3, 2, CURVE)
+        worker, caller = nodes.all[-2:]
+        order(worker, "serve unlimited")
+        before = _loopback_bytes()
+        _run_jobs(caller, f"queue_tasks unlimited {jobs} 0 {LARGE_VALUE_BYTES}", jobs)
+        return {"copies_per_link": (_loopback_bytes() - before) / (4 * jobs * LARGE_VALUE_BYTES)}
+
+
+def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:
+    """Queue short jobs on three voters, and return the dispatcher and a second worker. Neither has a replica."""
+    nodes = Nodes(stack, loop, 3, 1, CURVE)
+    order(nodes.all[-1], f"queue_tasks one_slot {jobs} {POLL_S} 100")
+    for _ in range(2):
+        order(nodes.add(), "serve one_slot")
+        _wait_for_ends(len(end_times()) + 20)
+    for node in nodes.all:
+        stack.callback(node.kill)
+    return nodes.all[-2], nodes.all[-1]
+
+
+def measure_queue_memory(loop: str, scale: float) -> Measured:
+    with _measurement() as stack:
+        dispatcher, worker = _start_queue(stack, loop, max(1000, int(LONG_QUEUE * scale)))
+        return {
+            "worker_megabytes": order(worker, "usage")["peak_megabytes"],
+            "dispatcher_megabytes": order(dispatcher, "usage")["peak_megabytes"],
+        }
+
+
+def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
+    """Return the longest pause after the kill. The first job is no measure, because it may have been offered before."""
+    with _measurement() as stack:
+        dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))
+        ended = len(end_times())
+        dispatcher.kill()
+        _wait_for_ends(ended + 20)
+        return {"took_s": max(later - earlier for earlier, later in itertools.pairwise(end_times()[ended - 1 :]))}
+
+
+def measure_stored(loop: str, scale: float) -> Measured:
+    """Return the peak memory of a voter while it stores one gigabyte of arguments."""
+    jobs = max(1, int(STORED_JOBS_PER_FUNCTION * scale))
+    with _measurement() as stack:
+        nodes = Nodes(stack, loop, 1, 1, CURVE)
+        for number in range(STORED_FUNCTIONS):
+            order(nodes.all[-1], f"queue_tasks stored_{number} {jobs} 0 {STORED_JOB_BYTES}")
+        return {"store_megabytes": order(nodes.leader, "usage")["peak_megabytes"]}
+
+
+def measure_output(loop: str, scale: float) -> Measured:
+    """Return the delay from ``context.emit`` on a worker to a reader on another node, with three voters."""
+    jobs = max(2, int(EMITTING_JOBS * min(1.0, scale)))
+    with _measurement() as stack:
+        nodes = Nodes(stack, loop, 3, 2, CURVE)
+        order(nodes.all[-2], "serve emits")
+        return order(nodes.all[-1], f"read_output {jobs} {max(2, int(TOKENS_PER_JOB * scale))}")

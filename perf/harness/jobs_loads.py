@@ -1,0 +1,64 @@
+"""The four loads with which ``perf/jobs.py`` compares many workers of zmesh and of Celery.
+
+Each job appends its end time to a file. The script counts finished jobs there, so that counting costs the measured
+system nothing.
+"""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable
+from functools import cache
+from pathlib import Path
+
+JOBS_BY_LOAD = {"burst": 300, "backlog": 100, "trickle": 40, "limited": 40}
+# These are jobs per second, for all workers together.
+SLOW_RATE = 10
+BACKLOG_RATE = 40
+CONCURRENT_SPAWNS = 32
+END_TIMES_VARIABLE = "PERF_END_TIMES"
+
+# The arguments are the function's name and the job's duration in seconds.
+Spawn = Callable[[str, float], Awaitable[object]]
+
+
+@cache
+def _end_times_descriptor() -> int:
+    return os.open(os.environ[END_TIMES_VARIABLE], os.O_WRONLY | os.O_APPEND)
+
+
+def record_end() -> None:
+    os.write(_end_times_descriptor(), array.array("d", [time.monotonic()]))
+
+
+def end_times() -> list[float]:
+    return sorted(array.array("d", Path(os.environ[END_TIMES_VARIABLE]).read_bytes()))
+
+
+async def spawn_load(spawn: Spawn, load: str, jobs: int, workers: int) -> None:
+    """Spawn the jobs of one load.
+
+    - ``burst``: empty jobs, all at once, for a function with default settings.
+    - ``backlog``: each worker has one slot, and all workers are busy.
+    - ``trickle``: each worker has one slot, and half of the workers are busy.
+    - ``limited``: empty jobs, all at once, for a function with a rate limit.
+    """
+    if load == "trickle":
+        for _ in range(jobs):
+            await spawn("one_slot", workers / SLOW_RATE / 2)
+            await asyncio.sleep(1 / SLOW_RATE)
+        return
+    function = {"burst": "unlimited", "backlog": "one_slot", "limited": "rate_limited"}[load]
+    longest_s = 2 * workers / BACKLOG_RATE if load == "backlog" else 0.0
+    generator = random.Random(1)
+    durations = (generator.uniform(0, longest_s) for _ in range(jobs))
+
+    async def keep_spawning() -> None:
+        for duration_s in durations:
+            await spawn(function, duration_s)
+
+    await asyncio.gather(*(keep_spawning() for _ in range(CONCURRENT_SPAWNS)))
