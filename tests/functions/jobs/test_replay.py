@@ -133,17 +133,20 @@ async def test_of_two_nested_timeouts_the_same_one_expires_at_once(rig):
 
 @on_rig
 async def test_a_running_timeout_continues_from_the_last_outcome(rig):
+    started = []
+
     async def job(context: zmesh.Context) -> None:
+        started.append(rig.mesh.now)
         async with asyncio.timeout(10):
             await context.step(rig.take, 6, "slow")
             await context.input("Never?")
 
     await rig.start(job)
     await asyncio.sleep(7.0)
-    began = rig.mesh.now
     await rig.restart()
+    _, resumed = started
     assert (await rig.until(JobState.FAILED)).error_type == "TimeoutError"
-    assert 4.0 < rig.mesh.now - began < 5.0
+    assert rig.mesh.now - resumed == pytest.approx(4.0, abs=0.1)
 
 
 @on_rig
