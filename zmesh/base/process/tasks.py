@@ -134,6 +134,7 @@ class Tasks:
 async def sliding_timeout(remaining_s: Callable[[], float]) -> AsyncIterator[None]:
     """Like ``asyncio.timeout``, for a deadline that progress postpones: ``remaining_s`` is asked again at its end."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer

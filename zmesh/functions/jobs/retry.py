@@ -141,7 +141,9 @@ async def load_all(store: StrongStore, items: Sequence[KeyValue]) -> list[KeyVal
     loaded = list(items)
     for index, item in enumerate(items):
         if reference_in(item.value) is not None:
-            loaded[index] = await retry_until_available(store.load, item, STORE_TIMEOUT_S) or item
+            whole = await retry_until_available(store.load, item, STORE_TIMEOUT_S)
+            if whole is not None:
+                loaded[index] = whole
     return loaded
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
@@ -60,7 +60,8 @@ class AttemptContext:
         self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
         self.may_diverge = record.is_unblocked
-        self.restart: Callable[[], Awaitable[None]] | None = None  # Only tests restart a job on purpose.
+        # Only tests restart a job on purpose.
+        self.restart: Callable[[], Coroutine[None, None, None]] | None = None
         self.busy_replays = 0  # scopes whose replay is advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time
         self.answer_wakeup = asyncio.Event()  # an answer may have arrived
@@ -74,7 +75,7 @@ class AttemptContext:
         self.claim.close()
         self.journal.close()
 
-    def restart_after_each_turn(self, restart: Callable[[], Awaitable[None]]) -> None:
+    def restart_after_each_turn(self, restart: Callable[[], Coroutine[None, None, None]]) -> None:
         self.restart = restart
 
     def clear_question(self) -> None:

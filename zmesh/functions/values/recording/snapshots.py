@@ -100,7 +100,8 @@ class Snapshots:
             return self
         origin: Any = generic_origin(cls)
         hint = getattr(origin.model_fields.get(name), "annotation", None)
-        return self._keeping_classes if isinstance(hint, TypeVar) or getattr(hint, "__parameters__", ()) else self
+        type_variables = (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
+        return self._keeping_classes if type_variables else self
 
     @cached_property
     def _keeping_classes(self) -> Snapshots:
