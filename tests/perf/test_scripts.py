@@ -313,6 +313,8 @@ def test_whole_nodes(rows_of: Any) -> None:
         ("delayed", "cpu_us_per_job"),
         ("keys", "cpu_us_per_job"),
         ("tenfold/gather", "cpu_us_per_step"),
+        ("killed/dispatcher", "took_s"),
+        ("output", "p99_us"),
     ],
 )
 def test_jobs(rows_of, case, metric):
