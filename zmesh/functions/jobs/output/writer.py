@@ -196,7 +196,7 @@ class OutputWriter:
         if run is not None and len(self._runs) > run.depth + 1:
             raise UsageError(
                 "context.emit() cannot tell to which of the running steps this thread belongs: start it with "
-                "asyncio.to_thread(), or run its function with contextvars.copy_context().run()"
+                "asyncio.to_thread(...), or run its function with contextvars.copy_context().run()"
             )
         return run
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, TypeVar, overload
 
+from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.context import RUNNING_JOB
@@ -60,7 +61,7 @@ def as_step(function: Any, /) -> Any:
             return await job.step(Step(function, args, kwargs, name, keeps_classes=True))
         if hidden:
             raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
-        result = await asyncio.to_thread(function, *args, **kwargs)
+        result = await in_thread(function, *args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
     if hidden:
