@@ -173,6 +173,20 @@ async def test_oldest_finished_jobs_make_room_after_five_minutes_even_without_a_
 
 
 @simulated
+async def test_node_without_the_setting_keeps_the_finished_jobs_that_earlier_versions_kept(mesh):
+    leader = await mesh.node("leader", store_limit_bytes=MIB)
+    await leader.state.strong("created").put(b"")
+    # The leader only announces a small budget, as an etcd with a small quota would.
+    node = await mesh.node("worker", voter=False)
+    for name in "edcba":
+        await node.serve(keep, name=name)
+        await (await node.remote(name).spawn(data=bytes(190 * KIB))).result()
+    await asyncio.sleep(370)
+    assert "store_full" in problems(node)
+    assert len(await node.jobs.list()) == 5
+
+
+@simulated
 async def test_few_finished_jobs_are_kept_in_a_full_store(mesh):
     node = await serving(mesh, hoard, keep, store_limit_bytes=MIB)
     job = await node.remote(keep).spawn(bytes(50 * KIB))

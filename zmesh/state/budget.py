@@ -143,6 +143,14 @@ class StoreBudget:
         return (self.configured_bytes or leaders_bytes or DEFAULT_LIMIT_BYTES) // FUNCTION_DIVISOR
 
     @property
+    def guaranteed_retention_bytes(self) -> int:
+        """The size of one function's finished jobs that even a full store keeps.
+
+        Versions without a budget keep this much, so an upgrade deletes nothing until ``store_limit_bytes`` is set.
+        """
+        return 0 if self.configured_bytes else self._durable_limit_bytes // FUNCTION_DIVISOR
+
+    @property
     def function_limit_setting(self) -> str:
         """The setting from which ``function_limit_bytes`` is derived."""
         return "store_limit_bytes" if self._durable_limit_bytes == DURABLE_LIMIT_BYTES else "durable_limit_bytes"

@@ -183,7 +183,12 @@ class JobRetention:
 
 async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
     """Make room in a store that is nearly full, by deleting the oldest finished jobs among several functions."""
-    ended = [(entry, retention) for retention in retentions for entry in await retention.entries()]
+    ended = []
+    for retention in retentions:
+        entries = await retention.entries()
+        if budget.guaranteed_retention_bytes:
+            entries = [entry for entry, _ in expired_jobs(entries, "", budget.guaranteed_retention_bytes)]
+        ended += [(entry, retention) for entry in entries]
     ended.sort(key=lambda pair: pair[0].key.rpartition("/")[2])
     usage = budget.usage
     spare_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
