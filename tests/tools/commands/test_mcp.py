@@ -377,7 +377,7 @@ def test_without_builtin_tools_only_the_chosen_functions_are_offered(tmp_path: P
                 assert client.instructions is None
                 assert [tool.name for tool in (await client.list_tools()).tools] == ["read"]
                 assert (await client.call_tool("read", {"name": "yes"})).structured_content["name"] == "yes"
-                with pytest.raises(mcp.MCPError, match="unknown tool 'call'"):
+                with pytest.raises(mcp.MCPError, match=r"unknown tool 'call'; available: read$"):
                     await client.call_tool("call", {"name": "label", "arguments": {"name": "no"}})
 
                 async with client.listen(tools_list_changed=True) as changes:

@@ -402,7 +402,8 @@ class Assistant:
                     )
                     content = structured(info, result)
                     return self._with_notices(ToolResult([as_text(content)], content))
-        known = ", ".join([*list(found)[:MAX_LISTED], *self._tools])
+        offers_own = self.has_builtin_tools or any(info.durable for info in found.values())
+        known = ", ".join([*list(found)[:MAX_LISTED], *(self._tools if offers_own else [])]) or "none"
         raise RpcError(INVALID_PARAMS, f"unknown tool {call.name!r:.80}; available: {known}")
 
     def _with_notices(self, result: ToolResult) -> ToolResult:
