@@ -58,7 +58,7 @@ async def keep_running(name: str) -> None:
 
 
 async def main(port: str = "8000") -> None:
-    signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGINT))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     if "OPENAI_BASE_URL" not in os.environ:
         print("OPENAI_BASE_URL is not set, so the agents use a scripted model instead of a real one.")
         model = ThreadingHTTPServer(("127.0.0.1", 0), ScriptedModel)

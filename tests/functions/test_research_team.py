@@ -32,9 +32,11 @@ def test_report_survives_killed_nodes_and_a_reload(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
     port = free_port()
     variables = framework_variables() | DEFAULT_TIMES | {"TMPDIR": str(tmp_path)}
+    # A shell script starts its background commands with SIGINT ignored, which must not affect SIGTERM.
+    command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", *example("research_team/run", str(port))]
     with (
         chromium() as browser,
-        Program(example("research_team/run", str(port)), home=tmp_path, more=variables) as team,
+        Program(command, home=tmp_path, more=variables) as team,
     ):
         team.line("use a scripted model")
         team.error("Uvicorn running")
