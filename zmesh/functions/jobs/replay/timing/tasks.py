@@ -317,12 +317,12 @@ class LoopHooks:
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
+        if frames is not None and executor is None:
+            # This wrapper must be the innermost: ``task_stack`` finds the thread by the argument of ``run_call``.
+            func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
-        if frames is None or executor is not None:  # a process pool could not pickle a label
-            inner = self._run_in_executor(executor, func, *args)
-        else:
-            inner = self._run_in_executor(None, labelled(run_call), func, *args)
+        inner = self._run_in_executor(executor, func, *args)
         if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
             return inner
         clock = task.tree.clock
