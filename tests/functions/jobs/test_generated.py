@@ -50,6 +50,7 @@ class Trial:
         for world in self.worlds.values():
             world.forget_process()
         await self.serve()
+        await self.worker.call(self.worker.network.registry.wait_for_nodes, 2)
         await asyncio.sleep(1.0)  # until it has claimed the jobs
 
     async def statuses(self):
