@@ -24,7 +24,7 @@ x-invited: &invited
       condition: service_completed_successfully
 
 services:
-  # It creates the mesh, and admits the others. Keep its volume: the founding key is there.
+  # It creates the mesh, and admits the others. Keep its volume: the root CA key is there.
   founder:
     <<: *node
     build:

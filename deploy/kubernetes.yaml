@@ -20,7 +20,7 @@ spec:
     - name: zmesh
       port: 7650
 ---
-# It creates the mesh, and admits the others. Keep its volume: the founding key is there.
+# It creates the mesh, and admits the others. Keep its volume: the root CA key is there.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,7 +1,7 @@
 """Shared state: strong writes beside etcd's and PySyncObj's, leaders that are killed, counters, copies that were apart.
 
 Run: ``python perf/state.py``. Each node is a process with the defaults, so they talk over Unix sockets; three vote on
-the strong store, each with its file, and a write is acknowledged when two have it on the disk. ``--rival etcd`` and
+the Raft store, each with its file, and a write is acknowledged when two have it on the disk. ``--rival etcd`` and
 ``--rival pysyncobj`` run three servers of that kind in the same rounds, over TCP and without encryption too, and
 install them first into ``build/rivals``. ``--clients`` says where the clients are: on the node that leads, as
 PySyncObj's are, on one that follows, or in a process of their own, as etcd's are. ``--profile`` says where the time of

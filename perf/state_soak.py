@@ -140,7 +140,7 @@ class Nodes:
         deadline = time.monotonic() + START_S
         while self.leader() is None:
             if time.monotonic() > deadline:
-                raise SideFailed(f"the strong store has not got all its voters within {START_S:.0f} s")
+                raise SideFailed(f"the Raft store has not got all its voters within {START_S:.0f} s")
             time.sleep(READY_POLL_S)
 
     def leader(self) -> int | None:

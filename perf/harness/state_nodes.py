@@ -1,6 +1,6 @@
 """The nodes of ``perf/state.py``: each a process with the default settings, all with one directory of keys.
 
-Three of them vote on the strong store. When all know that, they agree on which of them is measured: the leader, a
+Three of them vote on the Raft store. When all know that, they agree on which of them is measured: the leader, a
 follower, or a fourth process that has no part in the store.
 """
 
@@ -57,7 +57,7 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
 
 
 def own_member() -> RaftReplica | None:
-    """This process's part in the strong store."""
+    """This process's part in the Raft store."""
     return next((found for found in gc.get_objects() if isinstance(found, RaftReplica)), None)
 
 

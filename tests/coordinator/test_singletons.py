@@ -18,7 +18,7 @@ LONG_VALIDITY = zmesh.Timings(dead_after_s=20.0)  # such a node relies on its le
 
 
 async def hub_of(mesh, **settings):
-    """The first node, which holds the strong store."""
+    """The first node, which holds the Raft store."""
     hub = await mesh.node("hub", **settings)
     await hub.call(hub.network.state.strong("key").put, b"")
     return hub

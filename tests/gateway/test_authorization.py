@@ -183,7 +183,7 @@ OTHER_COMMANDS = {
     "show the mesh": "functions, members, machines, agents, topics, jobs schedules, "
     "events, ping, authority list, raft status, policy show, policy explain, "
     "policy history, policy diff",
-    "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "
+    "need a delegation": "invite, admit, role, revoke, reinstate, authority give, authority take, "
     "forget, policy apply, policy observe, policy undo, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
     "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto, raft recover",

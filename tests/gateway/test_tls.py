@@ -242,14 +242,14 @@ def test_a_certificate_that_only_root_may_read_is_named(tmp_path: Path) -> None:
 
 
 def test_browsers_keep_trusting_a_mesh_whichever_version_it_runs() -> None:
-    """The authority's key is made from the founding key, as docs/spec/04-trust.md says."""
+    """The authority's key is made from the root CA key, as docs/spec/04-trust.md says."""
     authority = x509.load_pem_x509_certificate(WebAuthority(bytes(range(32)), "home", "0" * 32).certificate())
     key_id = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
     assert key_id.hex() == "bb2894f6dcbf88bb1f2024a2bbee3f7b2188680b"
 
 
 def test_whoever_trusts_a_mesh_does_so_for_local_names_alone() -> None:
-    """Else a stolen founding key could pass off any site as real."""
+    """Else a stolen root CA key could pass off any site as real."""
     with pytest.raises(zmesh.UsageError, match=r"bank\.example"):
         OTHER.issue(["desk.local", "bank.example"])
     with pytest.raises(zmesh.UsageError, match=r"8\.8\.8\.8"):

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import AgentMessage
 from zmesh.errors import PeerLost, RequestTimeout
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
+from zmesh.messaging.runtime import NodeRuntime
 
 
 class Bench:
@@ -29,7 +29,7 @@ class Bench:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.now = 0.0
         transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
-        runtime = NodeContext(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
+        runtime = NodeRuntime(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         self.requests = OpenRequests(loop, runtime.statistics, runtime.clock)
         dispatcher = RecordDispatcher(runtime, Mailboxes(runtime), self.requests)

@@ -62,7 +62,7 @@ class Machines:
             rulings.store()
 
     def share(self) -> None:
-        """``vault`` gets a share in the authority."""
+        """``vault`` gets a delegation."""
         self.desk.administration().give_authority("vault", self.certificates(), NOW)
         self.tell(self.desk)
 

@@ -1,4 +1,4 @@
-"""What somebody must be allowed to do for a request to the strong store."""
+"""What somebody must be allowed to do for a request to the Raft store."""
 
 from __future__ import annotations
 

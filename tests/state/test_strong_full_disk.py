@@ -1,4 +1,4 @@
-"""The strong store on full disks, on the virtual clock."""
+"""The Raft store on full disks, on the virtual clock."""
 
 import asyncio
 

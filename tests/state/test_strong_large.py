@@ -1,4 +1,4 @@
-"""A strong store with a long log, on the virtual clock."""
+"""A Raft store with a long log, on the virtual clock."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The strong store's file: ``RaftLog`` and its ``SnapshotTable``."""
+"""The Raft store's file: ``RaftLog`` and its ``SnapshotTable``."""
 
 from __future__ import annotations
 

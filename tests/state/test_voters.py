@@ -1,4 +1,4 @@
-"""Which nodes vote in the strong store, and when votes move."""
+"""Which nodes vote in the Raft store, and when votes move."""
 
 from __future__ import annotations
 

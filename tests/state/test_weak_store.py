@@ -114,7 +114,7 @@ async def test_quorum_continues_while_nodes_leave_until_one_is_left(mesh, order)
     nodes = {name: await mesh.node(name) for name in "abc"}
     (last,) = (node for name, node in nodes.items() if name not in order)
     await put(last, b"")
-    await asyncio.sleep(0.5 if last.name == "a" else 6.0)  # the strong store must outlast its founder
+    await asyncio.sleep(0.5 if last.name == "a" else 6.0)  # the Raft store must outlast its founder
     for name in order:
         await put(nodes[name], name.encode())
         await nodes[name].leave()

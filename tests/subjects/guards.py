@@ -231,7 +231,7 @@ class Book:
                 values = [deed for deed in self.marked(disk.open(name).read().decode("latin-1")) if deed.right == WRITE]
                 vault = [deed for deed in values if deed.to_see == READ_VAULT]
                 if name == STRONG_NAME and any(self._was_readable(machine, deed) for deed in vault):
-                    continue  # it has held the strong store without a policy, and goes on until another takes over
+                    continue  # it has held the Raft store without a policy, and goes on until another takes over
                 for deed in values:
                     if deed.by.node != machine and not self._was_readable(machine, deed):
                         self.fail(f"{machine} may not {deed.to_see}, and has one of {deed.began:.3f} s in {name}")
@@ -563,7 +563,7 @@ class GuardsSubject(Subject):
 
 
 def _stored(host: Host) -> str:
-    """The strong store's file, and the rows of the weak store: its file is a log, which also has the deleted ones."""
+    """The Raft store's file, and the rows of the weak store: its file is a log, which also has the deleted ones."""
     content, shards = host.disk.open(SHARDS_NAME).read(), {}
     while content:
         end = HEADER_BYTES + int.from_bytes(content[:4])

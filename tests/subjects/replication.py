@@ -92,7 +92,7 @@ def _drop(number: int, *tables: dict[int, Any]) -> None:
 
 
 class Layout(Struct, frozen=True):
-    """Which nodes hold which shard, as the strong store says it."""
+    """Which nodes hold which shard, as the Raft store says it."""
 
     epoch: int
     replicas: list[tuple[str, ...]]

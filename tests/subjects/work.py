@@ -53,7 +53,7 @@ class Book(Struct):
     """Of one simulation. The nodes write it."""
 
     world: World
-    is_apart: bool  # whether the first node, which leads the strong store at first, does none of the work
+    is_apart: bool  # whether the first node, which leads the Raft store at first, does none of the work
     at_work: list[Shift] = field(default_factory=list)
     steps: dict[str, tuple[int, float]] = field(default_factory=dict)  # the last token and its time, by work
     written: dict[int, int] = field(default_factory=dict)  # tokens by revision of the strong key

@@ -23,10 +23,10 @@ from zmesh import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.messaging.context import SDK
 from zmesh.messaging.links import link
 from zmesh.messaging.links.link import Link, LinkTable
 from zmesh.messaging.protocol.session import ReceiveSession, Verdict
+from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
 from zmesh.testing.environment import DataFrame
 

@@ -1,4 +1,4 @@
-"""``zmesh raft``, which shows and manages the Raft voters and the leader of the strong store."""
+"""``zmesh raft``, which shows and manages the Raft voters and the leader of the Raft store."""
 
 from __future__ import annotations
 

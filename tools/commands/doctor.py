@@ -420,7 +420,7 @@ def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str], *, i
 
 
 async def strong_store(network: AgentNetwork) -> Finding:
-    """Read from the strong store, if the mesh has one. This does not create it."""
+    """Read from the Raft store, if the mesh has one. This does not create it."""
     timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     try:
         if network.config.strong is not None:

@@ -48,7 +48,7 @@ CANDIDATES: Final = 10  # in the error about an ambiguous id
 MIN_PREFIX_CHARS: Final = 4
 _RANDOM_ID: Final = re.compile("[0-9a-f-]{32,}")
 ANSWER: Final = "answer"
-RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
+RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the Raft store cannot be used
 
 
 def _state(word: str) -> JobState:

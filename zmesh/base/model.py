@@ -20,7 +20,7 @@ from zmesh.errors import UsageError
 
 _MAX_U64 = (1 << 64) - 1
 _MAX_ID_DIGITS = len(str(_MAX_U64))
-_STATE_KEY_BYTES = 500  # the strong store allows 512, and zmesh puts a prefix before some keys
+_STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix before some keys
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 

@@ -61,7 +61,7 @@ EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
 
 
 class StrongPart(enum.IntEnum):
-    """A node's role in the strong store."""
+    """A node's role in the Raft store."""
 
     NONE = 0
     FOUNDER = 1  # can found the group that holds the store if there is none yet
@@ -69,7 +69,7 @@ class StrongPart(enum.IntEnum):
 
 
 class VoterPreference(enum.IntEnum):
-    """How likely a node is to stay, which decides whether it votes in the strong store."""
+    """How likely a node is to stay, which decides whether it votes in the Raft store."""
 
     UNKNOWN = 0  # it runs an earlier version
     STAYS = 1  # it is configured as a voter, as ``zmesh-node`` is
@@ -143,7 +143,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_audit: bool = False  # it answers AskAudit
     voter_preference: Count = 0  # a ``VoterPreference``; a number, so that later versions can add values
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
-    voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
+    voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the Raft store, while it leads that
     supports_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
     # it accepts published messages up to this size over links, and supports conflating subscribers
     max_unicast_bytes: Count = 0
@@ -153,11 +153,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     ] = ()  # its relays, if some member cannot dial it
     # Further hosts, each with its own first port. The other ports keep their distances from the first.
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
-    # As a member of the strong store: the other members that it reaches only through a relay.
+    # As a member of the Raft store: the other members that it reaches only through a relay.
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
     strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, while it runs a replica
     sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
-    # The members of the strong store whose replicas it runs. None if it can only run its own, as earlier versions do.
+    # The members of the Raft store whose replicas it runs. None if it can only run its own, as earlier versions do.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
     supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
     supports_session_keys: bool = False  # it decrypts sealed messages that share a session key

@@ -2,7 +2,7 @@
 
 It has two halves. The first belongs to every node: it applies the membership's events to the links and the registry,
 recognises partitions, and drains the node for maintenance. The second is ``network.coordinator``, which is built on
-the strong store and imported with it, on first use. Its singletons, periodic work and keyed agents share one idea: a
+the Raft store and imported with it, on first use. Its singletons, periodic work and keyed agents share one idea: a
 node may work only while it holds a lease. Leases are long, so that a blocked event loop keeps its work. Failover is
 still quick, because the next node revokes the lease of one that seems dead (docs/design/15-work-done-once.md).
 
@@ -13,7 +13,7 @@ On every node:
 - ``drain``: takes a node out of service, and waits until its work is done.
 - ``shutdown``: the grace period in which running work finishes before the node leaves.
 
-On the strong store:
+On the Raft store:
 
 - ``coordination``: ``Coordination``, which is ``network.coordinator``: locks, elections, and the entry to the rest.
 - ``singletons``: work that one node does at a time.
@@ -22,5 +22,5 @@ On the strong store:
 - ``leases``: adapts how long the renewal of a lease is valid.
 - ``crash_backoff``: delays work that keeps crashing its process.
 - ``processes``: which processes are alive, and whose leases may be revoked.
-- ``retry``: retries a request until the strong store is available. Jobs use it too.
+- ``retry``: retries a request until the Raft store is available. Jobs use it too.
 """

@@ -37,7 +37,7 @@ Work = Callable[..., object]
 
 
 class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
-    """An entry in the strong store."""
+    """An entry in the Raft store."""
 
     process: str  # the node's name and incarnation
     began_ms: int  # by the wall clock

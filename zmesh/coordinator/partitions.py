@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from zmesh.base.model import MeshStatus, MissingNode
 from zmesh.base.records import MemberEvent, MemberEventKind
-from zmesh.messaging.context import NodeContext
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
@@ -105,7 +105,7 @@ class Partitions:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         registry: Registry,
         has_majority: Callable[[], bool | None],
     ) -> None:

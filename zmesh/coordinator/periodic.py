@@ -1,6 +1,6 @@
 """Periodic work: ``Coordination.every``. It is a singleton whose holder runs a function at each interval.
 
-The time of the next run is in the strong store. So a take-over skips no run, and repeats one that was interrupted,
+The time of the next run is in the Raft store. So a take-over skips no run, and repeats one that was interrupted,
 within the limits of ``crash_backoff.py``.
 """
 
@@ -57,7 +57,7 @@ def parse_interval(interval: object) -> float:
 
 
 class Schedule(msgspec.Struct, array_like=True, frozen=True):
-    """The entry for periodic work in the strong store."""
+    """The entry for periodic work in the Raft store."""
 
     due_ms: int  # when the next run is due, by the wall clock
     is_running: bool = False  # that run has begun, and has not ended

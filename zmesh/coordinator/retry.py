@@ -1,6 +1,6 @@
-"""Retrying a request to the strong store until it is available again.
+"""Retrying a request to the Raft store until it is available again.
 
-The strong store raises ``MinorityPartition`` during an election, during a partition, and when its disks are full.
+The Raft store raises ``MinorityPartition`` during an election, during a partition, and when its disks are full.
 Singletons, keyed agents and jobs must survive such outages, so they wait and try again, without a limit. The caller
 ends the wait by cancelling it. A write that is retried may take effect more than once.
 """

@@ -49,7 +49,7 @@ QUEUE: Final = "/queue"
 LEASE_CHECK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
 MAX_FAILED_CHECKS: Final = 18
-RETRY_S: Final = 0.5  # after the strong store could not be reached
+RETRY_S: Final = 0.5  # after the Raft store could not be reached
 FAILURE_BACKOFF: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
 RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
 HEALTHY_AFTER_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before

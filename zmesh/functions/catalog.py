@@ -19,8 +19,8 @@ from zmesh.base.model import Capability, NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE, without_deadline
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
@@ -94,7 +94,7 @@ class Catalog:
     """
 
     def __init__(
-        self, runtime: NodeContext, registry: Registry, initial_sync: InitialSync, caller: Callable[[], Agent]
+        self, runtime: NodeRuntime, registry: Registry, initial_sync: InitialSync, caller: Callable[[], Agent]
     ) -> None:
         self._initial_sync = initial_sync
         self._runtime = runtime

@@ -28,7 +28,7 @@ OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
 ACTOR_ATTRIBUTE: Final = "__zmesh_actor__"
 LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
-MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the strong store
+MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the Raft store
 
 
 class FunctionOptions(NamedTuple):

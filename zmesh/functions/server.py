@@ -26,12 +26,12 @@ from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.handlers import EARLY_S, is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.mailboxes.mailbox import DeferredReply, Mailbox, OnDone, RunningHandler
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
+from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32  # of a plain function without ``concurrency``
@@ -55,7 +55,7 @@ class FunctionServer:
         self,
         function: Callable[..., Any],
         options: FunctionOptions,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         context: MakeContext,
         network: object,
         middleware: MiddlewareChain | None,

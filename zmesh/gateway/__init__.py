@@ -18,7 +18,7 @@ so it is the same on all of them. ``app(network)`` returns an ASGI application, 
 - ``metrics.py``: the node's Prometheus metrics.
 - ``services/``: authorization, and the operations that all frontends share.
 - ``http/``, ``websocket/``, ``zeromq/``, ``mcp/``, ``a2a/``: the frontends.
-- ``static/``: the live page, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.
+- ``static/``: the dashboard, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.
 
 To extend the HTTP API, write an ``operation`` (``http/operations.py``). For other routes, write a module with a list
 ``routes`` of Starlette routes, and add it to ``ROUTES`` in ``application.py``. In both cases, handlers are only called

@@ -42,7 +42,7 @@ except ModuleNotFoundError:
     raise ConfigurationError(f"metrics need prometheus_client; {install_advice('metrics')}") from None
 
 LOOP_TIMEOUT_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
-JOBS_TIMEOUT_S: Final = 2.0  # for the strong store; without its answer, a scrape has all but the numbers of jobs
+JOBS_TIMEOUT_S: Final = 2.0  # for the Raft store; without its answer, a scrape has all but the numbers of jobs
 MAX_FUNCTIONS: Final = 200  # whose jobs have series
 # Counters that share one metric. The rest of their name, after the prefix, becomes a label.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
@@ -121,7 +121,7 @@ class MeshCollector(Collector):
         prometheus_client.REGISTRY.register(MeshCollector(network))
 
     Create it in the network's event loop. Any thread may collect from it. It has no metrics while the network is not
-    joined. The loop's own thread cannot wait for the strong store, and gets the numbers of jobs one scrape late.
+    joined. The loop's own thread cannot wait for the Raft store, and gets the numbers of jobs one scrape late.
     """
 
     def __init__(self, network: AgentNetwork) -> None:

@@ -12,7 +12,7 @@ Modules:
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
 - ``pacing``: whether a message is sent at once, or with the next batch.
 - ``pending_requests``: requests that await a reply, and deadline propagation.
-- ``context``: ``NodeContext``, the clocks, limits and counters that all messaging code shares.
+- ``runtime``: ``NodeRuntime``, the clocks, limits and counters that all messaging code shares.
 - ``validation``: checks of users' arguments.
 - ``losses``: accounting for messages that were not delivered or not handled.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.

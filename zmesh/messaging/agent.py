@@ -227,7 +227,7 @@ class Agent:
         elif (found := self._by_capability.get(to)) is not None:
             receipt = found.send(payload, priority, ttl_ms, message_type, encoding, None)
         else:
-            receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
+            receipt = self._routes.try_send(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
         receipt = receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type, encoding)
         return await self._pacer.flush(receipt) if is_due else receipt
 
@@ -889,7 +889,7 @@ class AgentManager:
         span = tracing.begin("send", to, from_agent, payload)
         if span is None or not span.is_recording():  # only its headers matter
             trace = tracing.headers(span)
-            if receipt := agent._routes.set_no_delay(
+            if receipt := agent._routes.try_send(
                 from_agent, to, payload, priority, ttl_ms, message_type, encoding, trace
             ):
                 return receipt
@@ -1158,7 +1158,7 @@ class AgentManager:
         encoding = message.encoding
         label = checked_label(message)
         trace = self.tracing.headers() if self.tracing.is_on else None
-        if receipt := self._labelled.set_no_delay(
+        if receipt := self._labelled.try_send(
             from_agent, to, data, priority, ttl_ms, message_type, encoding, trace, label
         ):
             return await self.pacer.flush(receipt) if is_due else receipt

@@ -17,7 +17,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.records import AuthorityPart
 from zmesh.errors import KeystoreError
-from zmesh.messaging.context import NodeContext
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.inventory import MeshInventory
 from zmesh.node.admin.policy import MeshPolicy
@@ -61,7 +61,7 @@ class Administrator:
         *,
         home: NodeHome,
         control: ControlPlaneApi,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         registry: Registry,
         initial_sync: InitialSync,
         own_record: OwnRecord,

@@ -33,7 +33,7 @@ class CertificateIssuer(NamedTuple):
     """A node that can issue certificates to others."""
 
     address: str  # "tcp://HOST:PORT"
-    is_founding: bool  # it has the founding key, not only a share in the authority
+    is_founding: bool  # it has the root CA key, not only a delegation
     port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = (
         None  # of ``ControlPlaneApi``, if there is no direct path
     )
@@ -68,10 +68,10 @@ class NodeHome(Protocol):
 
     @property
     def voters(self) -> VoterMemory:
-        """The voters of the strong store, as a node of this machine has last known them."""
+        """The voters of the Raft store, as a node of this machine has last known them."""
 
     def strong_founder(self) -> tuple[bytes, str]:
-        """The id of the strong store's group, and the name of its founding node, on the machine that founded the mesh.
+        """The id of the Raft store's group, and the name of its founding node, on the machine that founded the mesh.
 
         Raises ``KeystoreError``. Blocks.
         """
@@ -90,7 +90,7 @@ class NodeHome(Protocol):
         """Take an ``incarnation`` above both the present one and ``above``, and return it. Raises ``KeystoreError``."""
 
     def has_authority(self) -> bool:
-        """Whether this machine has the founding key."""
+        """Whether this machine has the root CA key."""
 
     def authority(self) -> Authority:
         """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine has no share in it."""
@@ -123,7 +123,7 @@ class NodeHome(Protocol):
         """Announce this node's addresses to the other nodes of this machine."""
 
     def authority_part(self) -> AuthorityPart:
-        """This machine's share in the authority. Blocks."""
+        """This machine's delegation. Blocks."""
 
     async def keep_renewed(
         self,

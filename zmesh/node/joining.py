@@ -11,7 +11,7 @@ from zmesh.base.config import NetworkConfig, parse_peer_address
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import NodeStatus
 from zmesh.errors import InvitationError, RequestTimeout
-from zmesh.messaging.context import NodeContext
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.admin.pairing import NearbyMesh, Pairing, how_to_join
 from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.node.peer_finder import PeerFinder
@@ -43,7 +43,7 @@ class Joiner:
         config: NetworkConfig,
         home: NodeHome,
         control: ControlPlaneApi,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         registry: Registry,
         peer_finder: PeerFinder,
         pairing: Pairing,

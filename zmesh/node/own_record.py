@@ -206,7 +206,7 @@ def _busy_limit_s(unresponsive_s: float) -> int:
 
 
 def _voter_preference_of(config: NetworkConfig, record: NodeRecord) -> VoterPreference:
-    """How suitable the node is as a voter of the strong store."""
+    """How suitable the node is as a voter of the Raft store."""
     if config.client or config.voter is False or is_ephemeral(record.certificate):
         return VoterPreference.NO_VOTE
     if config.voter:

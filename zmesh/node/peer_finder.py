@@ -11,7 +11,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.config import NetworkConfig, parse_peer_address
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import KeystoreError, RequestTimeout
-from zmesh.messaging.context import NodeContext
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.admin.one_way import OneWayDiagnosis
 from zmesh.node.environment import DiscoveryService, NodeHome, OpenEnvironment
 from zmesh.node.own_record import OwnRecord
@@ -42,7 +42,7 @@ class PeerFinder:
         config: NetworkConfig,
         home: NodeHome,
         environment: OpenEnvironment,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         registry: Registry,
         own_record: OwnRecord,
         one_way_diagnosis: OneWayDiagnosis,

@@ -442,7 +442,7 @@ class CertificateRenewal:
         return begins_ms - CLOCK_GRACE_MS <= self._clock() < ends_ms
 
     async def _has_changes(self) -> bool:
-        """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
+        """Whether this machine's delegation may have changed, or the root CA key has become reachable."""
         is_founder_up = any(issuer.is_founding for issuer in self._issuers())
         is_new = is_founder_up and not self._has_asked_founder
         self._has_asked_founder = is_founder_up

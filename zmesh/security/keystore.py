@@ -7,7 +7,7 @@
     HOME/MESH/members.msgpack  certificates of the known machines
     HOME/MESH/inventory.msgpack  all machines that were admitted, their last contacts, and the invitations
     HOME/MESH/authority/       only on machines that hold the authority
-        key.msgpack            the founding key: only where the mesh was founded, or the key was restored
+        key.msgpack            the root CA key: only where the mesh was founded, or the key was restored
         ledger.msgpack         certificates and invitations that this machine has issued
     HOME/MESH/tokens.msgpack   hashes of the tokens for this machine's gateways (tokens.py)
     HOME/MESH/reserve          space for starting on a full disk (base/sqlite/reserve.py)
@@ -23,7 +23,7 @@
         messages.sqlite        durable messages
         state.sqlite strong.sqlite   shared state
         strong.lock            locked by the process that runs this replica, which may be another node
-        strong.histories       what the strong store's members have said of their disks
+        strong.histories       what the Raft store's members have said of their disks
         *.sqlite-reserve       space for deleting on a full disk
 
 A new mesh directory is filled under another name and then renamed. So two processes that start at the same time cannot
@@ -123,8 +123,8 @@ CLOCK_SET_BACK_MS = 1_000_000
 MAX_DIGITS = 19
 
 MACHINE = "machine"
-RESTORED_ON = "restored"  # the name of a file beside the founding key
-# stands for the founder of the strong store if its name is not known
+RESTORED_ON = "restored"  # the name of a file beside the root CA key
+# stands for the founder of the Raft store if its name is not known
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
@@ -972,7 +972,7 @@ class NodeIssuer:
     def __init__(
         self, mesh: MeshFile, nodes: NodeStore, authority: Authority | None, rulings: Rulings, stored_name: str
     ) -> None:
-        """``authority`` is None if this machine does not have the founding key.
+        """``authority`` is None if this machine does not have the root CA key.
 
         ``stored_name`` is this machine's name. While it is empty, the host name is used.
         """
@@ -984,12 +984,12 @@ class NodeIssuer:
         self._rulings = rulings
 
     def given(self, node: StoredNode) -> bytes:
-        """The certificate of the founding key that gives this node a share in the authority; empty if there is none."""
+        """The certificate of the root CA key that gives this node a delegation; empty if there is none."""
         ruling = self._rulings.ruling_on(key_names(node.keys.curve_public, node.keys.signing_public))
         return ruling.certificate if ruling is not None and ruling.standing is Standing.AUTHORITY else b""
 
     def share(self) -> Share | None:
-        """This machine's share in the authority, if it has one."""
+        """This machine's delegation, if it has one."""
         for name in self.own_names():
             node = self._nodes.load(name)
             if node is None:

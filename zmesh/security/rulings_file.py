@@ -56,7 +56,7 @@ MAX_BYTES: Final = 4096  # a ruling with two certificates has about 800
 class _SignedBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the founding key
+    certificate: bytes  # of the signer; empty for the root CA key
 
 
 _decode_signed = msgspec.msgpack.Decoder(_SignedBody).decode
@@ -102,9 +102,9 @@ def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRul
 
 
 def signer_of(certificate: bytes, mesh_id: str, authority_public: bytes) -> tuple[bytes, KeyNames | None]:
-    """The signing key that belongs to this certificate, and the signer's keys, or None for the founding key.
+    """The signing key that belongs to this certificate, and the signer's keys, or None for the root CA key.
 
-    Raises ``ProtocolViolation`` if the certificate gives no share in the authority.
+    Raises ``ProtocolViolation`` if the certificate gives no delegation.
     """
     if not certificate:
         return authority_public, None
@@ -296,7 +296,7 @@ class Rulings:
             return self._book.add(signed)
 
     def _add_policy(self, data: bytes) -> bool:
-        """Add a policy, unless a newer one is known, or its signer has lost its share in the authority."""
+        """Add a policy, unless a newer one is known, or its signer has lost its delegation."""
         if self.policy is not None and data == self.policy.data:
             return False
         policy = self.read_policy(data)

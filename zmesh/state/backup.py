@@ -3,7 +3,7 @@
 After the backup, the node continues to use up sequence numbers, acknowledge writes and cast votes, which the copy does
 not contain. So a restored file gets a new id, for new sequence numbers, and all its parts are marked as
 damaged. A damaged shard of the weak store does not count for a quorum until its other replicas have brought it up to
-date. A damaged member of the strong store's group does not vote until the group has admitted it again.
+date. A damaged member of the Raft store's group does not vote until the group has admitted it again.
 """
 
 from __future__ import annotations
@@ -281,7 +281,7 @@ def _check_not_in_use(path: Path) -> None:
 
 
 def _create_new_group(path: Path, node_id: str) -> None:
-    """Create a new group for the strong store from a restored file, with this node as its only voter.
+    """Create a new group for the Raft store from a restored file, with this node as its only voter.
 
     The old group has issued more revisions and leases since the backup. The new group continues far above those in the
     file, so that it never issues a fencing token that an old holder still has.
@@ -296,7 +296,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
 
 
 def leap_if_alone(path: Path, node_id: str) -> bool:
-    """Raise the fencing tokens of a restored strong store, if this node is its only member. Returns whether it is.
+    """Raise the fencing tokens of a restored Raft store, if this node is its only member. Returns whether it is.
 
     With several members, it stays as it is: they have later tokens, or must all compute the same ones.
     """

@@ -17,11 +17,11 @@ from typing import Final
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
+from zmesh.messaging.runtime import NodeRuntime
 
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
 SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
@@ -35,7 +35,7 @@ class Service(enum.IntEnum):
     SHARDS = 0  # anti-entropy of the weak store
     CAUSES = 1  # the causal history of the sender's agents
     RAFT = 2
-    STRONG = 3  # commands to the strong store, and their results
+    STRONG = 3  # commands to the Raft store, and their results
     MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
     JOBS = 5  # between the workers of a durable function and their dispatcher
 
@@ -78,7 +78,7 @@ class Channel:
     once: ``on_lost`` reports a possible loss, and each service recovers from it with its own protocol.
     """
 
-    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
+    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
         """``link_to`` returns the link to a node, and makes it on first use."""
         # called with a node's name if the last messages to that node, or from it, may be lost
         self.on_lost: list[Callable[[str], None]] = []

@@ -381,7 +381,7 @@ WRITER_PREFIX: Final = "~by/"
 
 
 class Strong:
-    """Reads and writes the strong store, where a key has one value.
+    """Reads and writes the Raft store, where a key has one value.
 
     A second key stores the agent that wrote the value, if there is one.
     """

@@ -328,7 +328,7 @@ class LocalState:
 class StateHost:
     """The shared state of one node: it creates, starts and stops the stores.
 
-    The weak and the strong store share one ``Channel`` to other nodes. The weak store uses the strong one to agree on
+    The weak and the Raft store share one ``Channel`` to other nodes. The weak store uses the strong one to agree on
     the placement of its shards, so the strong one is created first. ``state`` is the interface for users.
     """
 
@@ -343,7 +343,7 @@ class StateHost:
         peers: InitialSync,
         codec_for: CodecFactory,
     ) -> None:
-        """``announce`` publishes this node's role in the strong store in its record."""
+        """``announce`` publishes this node's role in the Raft store in its record."""
         is_on_ephemeral = is_ephemeral(credentials.identity.certificate)
         storage = None if is_on_ephemeral else credentials.state  # without a file, it reuses replica ids as clients do
         runtime = plane.runtime
@@ -456,7 +456,7 @@ class StateHost:
         return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
-        """Whether this node is a member of the strong store, and the node that leads it, or "" if that is not known."""
+        """Whether this node is a member of the Raft store, and the node that leads it, or "" if that is not known."""
         replica = self.strong.replica if isinstance(self.strong, StrongService) else None
         if replica is None:
             return False, ""

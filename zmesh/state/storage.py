@@ -47,10 +47,10 @@ class StateHome(Protocol):
 
     @property
     def voters(self) -> VoterMemory:
-        """The voters of the strong store, as a node of this machine last knew them."""
+        """The voters of the Raft store, as a node of this machine last knew them."""
 
     def strong_founder(self) -> tuple[bytes, str]:
         """The id of the Raft group, and the name of its founding node. Raises ``KeystoreError``. Blocks."""
 
     def has_authority(self) -> bool:
-        """Whether this machine has the founding key."""
+        """Whether this machine has the root CA key."""

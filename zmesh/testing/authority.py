@@ -24,7 +24,7 @@ def mesh_id_of(mesh: str) -> str:
 
 
 def signing_seed_of(mesh: str) -> bytes:
-    """Of the founding key, which is no secret here."""
+    """Of the root CA key, which is no secret here."""
     return hashlib.blake2b(mesh.encode(), digest_size=32).digest()
 
 

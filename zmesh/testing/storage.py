@@ -195,7 +195,7 @@ class CommitLog:
             self._write()
 
 
-# -- the strong store: the log and the snapshots of a member -----------------------------------------------------------
+# -- the Raft store: the log and the snapshots of a member -----------------------------------------------------------
 
 NAME: Final = "strong"  # of the file
 HISTORIES_NAME: Final = "strong.histories"

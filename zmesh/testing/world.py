@@ -362,7 +362,7 @@ class Host:
         self.program = program  # what the next start starts
         self.newer: Callable[[Host], Process] | None = None  # the next version of it, for the fault `upgrade`
         self.rulings: Any = None  # of the mesh's authority, that it has stored: see ``testing.authority``
-        self.founded_group = b""  # the strong store that it has begun; it stays, like the keys
+        self.founded_group = b""  # the Raft store that it has begun; it stays, like the keys
         self.replica_lock: tuple[Host, int] | None = None  # the host and run that have locked its Raft replica
         self.run = 0  # how many processes have been started here
         self.armed = NEVER  # the deadline for which the earliest timer stands in the queue

@@ -329,7 +329,7 @@ async def test_an_agent_may_ask_itself_from_a_task_that_it_does_not_wait_for(mes
     assert (reminders[0].result().payload, hub.incidents("keyed_circle")) == (b"", [])
 
 
-# -- the strong store --------------------------------------------------------------------------------------------------
+# -- the Raft store --------------------------------------------------------------------------------------------------
 
 
 @directed

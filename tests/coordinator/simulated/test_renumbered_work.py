@@ -1,4 +1,4 @@
-"""Keyed agents and singletons after restarts that leave old processes in the strong store."""
+"""Keyed agents and singletons after restarts that leave old processes in the Raft store."""
 
 import asyncio
 

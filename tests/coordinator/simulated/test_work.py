@@ -221,7 +221,7 @@ def steps_over_long_lines(preset: PresetName) -> int:
 
         async with AgentNetwork(NetworkConfig(**settings), place.planes) as network:
             if place.name == "n0":
-                await network.state.strong("key").put(b"")  # it leads the strong store
+                await network.state.strong("key").put(b"")  # it leads the Raft store
             else:
                 await network.coordinator.singleton("w", work, ttl_s=TTL_S)
             await asyncio.Event().wait()
@@ -392,7 +392,7 @@ def test_a_lock_outlasts_its_lease_where_a_renewal_takes_more_than_a_second(seed
     async def main(place: Place) -> None:
         settings = PLAIN_SETTINGS | {"mesh": "simulated", "node_id": place.name, "home": "/simulated", "preset": "wan"}
         async with AgentNetwork(NetworkConfig(**settings), place.planes) as network:
-            await network.state.strong("key").put(b"")  # the first node leads the strong store
+            await network.state.strong("key").put(b"")  # the first node leads the Raft store
             ready.append(place.name)
             if place.name == "n2":
                 async with network.coordinator.lock("l") as lock:
@@ -494,7 +494,7 @@ def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]], seed: int =
 
 
 async def return_to_the_store_first(mesh: Workplace) -> None:
-    """A node is cut off, and reaches the strong store again before it hears that the other host is alive."""
+    """A node is cut off, and reaches the Raft store again before it hears that the other host is alive."""
     await mesh.start(mesh.stay, "n0", "n1", "n2")
     await mesh.start(mesh.work, "back", "steady")
     await mesh.start(mesh.call, "caller")

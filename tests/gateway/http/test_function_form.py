@@ -1,4 +1,4 @@
-"""The forms of functions on the live page, in a real browser."""
+"""The forms of functions on the dashboard, in a real browser."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What the live page receives: the mesh as it is, once per second, and who leads and holds what."""
+"""What the dashboard receives: the mesh as it is, once per second, and who leads and holds what."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def test_views_come_as_events_that_the_description_knows(tmp_path: Path) -
 async def test_who_leads_and_who_holds_a_lock_is_reported(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
         async with client.get("/v1/leaders") as answer:
-            assert (await answer.json())["holders"] == []  # and asking has not begun a strong store
+            assert (await answer.json())["holders"] == []  # and asking has not begun a Raft store
         coordinator = network.coordinator
         async with (
             coordinator.lock("printer"),

@@ -1,4 +1,4 @@
-"""The live page in a real browser, of a real node."""
+"""The dashboard in a real browser, of a real node."""
 
 from __future__ import annotations
 

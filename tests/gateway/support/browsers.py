@@ -70,7 +70,7 @@ def open_view(page: Page, name: str, *links: str) -> None:
 
 @contextmanager
 def page_of_node(browser: Browser, home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
-    """The live page of a node that runs in a thread, at the width of a phone."""
+    """The dashboard of a node that runs in a thread, at the width of a phone."""
     link, ended = Future(), Future()
 
     async def serve():

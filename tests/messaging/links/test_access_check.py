@@ -12,13 +12,13 @@ import pytest
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import Overflow
 from zmesh.base.records import AgentRecord
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import UNKNOWN_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, RefusalReport, decode_failure
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security import read_policy
 from zmesh.security.policy.enforcer import AccessControl
 
@@ -52,7 +52,7 @@ class Bench:
         self.access = AccessControl("here", self, lambda node, certificate: ())
         transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
         loop = asyncio.get_running_loop()
-        self.runtime = NodeContext(
+        self.runtime = NodeRuntime(
             loop, transports, "here", 1, 4000, 4000, IncidentLog(lambda incident: None), self.access
         )
         mailboxes = Mailboxes(self.runtime)

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from tests.support.real_meshes import until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import AgentMessage, Overflow
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import OpenRequests
+from zmesh.messaging.runtime import NodeRuntime
 
 AGENT = 7
 WAITS, RETURNS = b"waits", b"returns"
@@ -42,7 +42,7 @@ class Bench:
         self.now, self.is_read = 0.0, is_read
         loop = asyncio.get_running_loop()
         transports: Any = SimpleNamespace(clock=self.clock, wall_ns=lambda: 0)
-        runtime = NodeContext(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
+        runtime = NodeRuntime(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
         dispatcher = RecordDispatcher(runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock))

@@ -1,4 +1,4 @@
-"""Client certificates for a real Consul and a real etcd, in discovery and in the strong store."""
+"""Client certificates for a real Consul and a real etcd, in discovery and in the Raft store."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ ABOUT_NODES: dict[str, Callable[[zmesh.AgentNetwork, zmesh.Agent], Awaitable[obj
     "activity": lambda network, _: network.activity("worker"),
     "drain": lambda network, _: network.drain(node_id="worker"),
     "end of maintenance": lambda network, _: network.end_maintenance("worker"),
-    "strong store": led,
+    "Raft store": led,
 }
 
 

@@ -116,7 +116,7 @@ def test_the_later_change_of_roles_counts_on_both_sides_of_a_partition(tmp_path:
     tell(vault, desk)
     assert roles_at(desk, phone) == roles_at(vault, phone) == ("guest",)
     desk.administration().take_authority("vault", {}, NOW + HOUR)
-    assert roles_at(desk, phone) == ("guest",), "the founding key has signed it again"
+    assert roles_at(desk, phone) == ("guest",), "the root CA key has signed it again"
     assert roles_at(desk, vault) == (), "its certificate still names the authority"
 
 

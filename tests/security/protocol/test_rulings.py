@@ -22,7 +22,7 @@ def keys_of(name: str) -> KeyNames:
 
 
 def ruling(name: str, standing: Standing, number: int = 1, *, by: str = "", until_ms: int = YEAR_MS) -> SignedRuling:
-    """A ruling on a node, by the founding key or by a node with a share."""
+    """A ruling on a node, by the root CA key or by a node with a share."""
     made = Ruling(MESH, keys_of(name).holder, number, standing, name, by, 0, until_ms)
     return SignedRuling(made, keys_of(by) if by else None, repr(made).encode())
 

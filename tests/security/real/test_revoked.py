@@ -246,7 +246,7 @@ async def test_while_the_founding_machine_is_away_another_one_admits_and_revokes
         desk = await mesh.start("desk")
         await until(lambda: sees(desk, "lamp"), "the founder is back")
         assert not sees(desk, "laptop")
-        await until(lambda: certificate_at(lamp, "lamp") != by_share, "the founding key certifies it")
+        await until(lambda: certificate_at(lamp, "lamp") != by_share, "the root CA key certifies it")
         await until(lambda: certificate_at(desk, "lamp") == certificate_at(lamp, "lamp"), "it shows it")
         outcome = await desk.take_authority("vault")
         assert outcome.must_join_again == ()

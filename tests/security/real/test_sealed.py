@@ -13,7 +13,7 @@ import zmesh
 from tests.coordinator.simulated.test_departed_nodes import components_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, always_batch, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
-from zmesh.messaging.context import unsealed
+from zmesh.messaging.runtime import unsealed
 from zmesh.security import Keystore
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SESSION_MAGIC, SessionKey

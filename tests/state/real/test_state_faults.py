@@ -300,7 +300,7 @@ async def test_a_node_whose_disk_was_rolled_back_gets_its_writes_back_and_loses_
             for word in words:
                 await b.state.set("words").add(word)
                 await b.state.counter("count").add()
-            await until(has_log, "b has the log of the strong store")
+            await until(has_log, "b has the log of the Raft store")
             await a.state.strong("total").put(b"%d" % total)
             await until(has_log, "b has what follows, too")
             for node in (a, b):

@@ -1,4 +1,4 @@
-"""What is there for tools: all keys whatever their kind, copies that come and go, and the strong store's group."""
+"""What is there for tools: all keys whatever their kind, copies that come and go, and the Raft store's group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole nodes: where the votes of the strong store are, and what every node says when the store is absent."""
+"""Whole nodes: where the votes of the Raft store are, and what every node says when the store is absent."""
 
 from __future__ import annotations
 

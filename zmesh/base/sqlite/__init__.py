@@ -1,4 +1,4 @@
-"""SQLite files for data that outlives the process: durable messages, the weak store and the strong store.
+"""SQLite files for data that outlives the process: durable messages, the weak store and the Raft store.
 
 Each such file is a *journal*. One process has it open, and one thread writes it, with group commit: all tasks that are
 submitted during an fsync share the next transaction. A task is reported as done only after its fsync, so what a caller

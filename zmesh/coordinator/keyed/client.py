@@ -39,8 +39,8 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_seconds
 from zmesh.state.api.locks import checked_lock_name, checked_lock_ttl
 from zmesh.state.api.timeouts import marking_user_timeout
@@ -53,7 +53,7 @@ IDLE_S: Final = 300.0  # without a message, before an agent ends
 SETTLE_S: Final = 0.25  # how long a leaving node still answers late requests, with ``NOT_HERE``
 LAST_STOP_S: Final = 3.0  # for the agents that are left when a leaving node has waited long enough
 WAIT_S: Final = 0.05  # between two attempts at a request whose slot is moving
-ABSENT_S: Final = 3.0  # how long requests wait for an absent strong store: its node may only be restarting
+ABSENT_S: Final = 3.0  # how long requests wait for an absent Raft store: its node may only be restarting
 KEY_WINDOW_BYTES: Final = 256 * 1024  # a 64th of what a node holds for the handlers of one link, by default
 REQUEST_BYTES: Final = 1024  # counted for each request besides its payload, so that 256 small ones fill the window
 HERE: Final = 0  # the first byte of an answer from an agent; the agent's result follows
@@ -88,7 +88,7 @@ class KeyedAgents:
         trust_s: float,
         is_gone: Callable[[str], bool],
         has_ended: Callable[[str], bool],
-        runtime: NodeContext,
+        runtime: NodeRuntime,
     ) -> None:
         """``process`` is this node's name and incarnation. Raises ``UsageError``.
 
@@ -113,7 +113,7 @@ class KeyedAgents:
         self._agent: Agent | None = None
         self._open: dict[str, int] = {}  # by key: the bytes of its window that are in use
         self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}  # by key: requests without room, and sizes
-        self._absent_since = self._clock()  # of the strong store, if it is absent
+        self._absent_since = self._clock()  # of the Raft store, if it is absent
         self._was_absent = bool(store.absence)
         self._is_leaving = False
         self._is_closing = False

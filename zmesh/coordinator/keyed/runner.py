@@ -29,8 +29,8 @@ from zmesh.coordinator.keyed.table import SLOTS, SlotTable, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.state.api.locks import Lock
 from zmesh.state.api.strong_keys import Fence, StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
@@ -126,7 +126,7 @@ class KeyedRunner:
     """
 
     def __init__(
-        self, table: SlotTable, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float
+        self, table: SlotTable, factory: Factory, store: StrongStore, runtime: NodeRuntime, idle_s: float
     ) -> None:
         self.states = KeyedStates(store, table)
         self._name = table.name

@@ -1,4 +1,4 @@
-"""The table of keyed agents in the strong store: their hosts, and the owner of each slot.
+"""The table of keyed agents in the Raft store: their hosts, and the owner of each slot.
 
 Keys are hashed into ``SLOTS`` slots. Every node that uses the agents follows the table, so a look-up is local. The
 hosts divide the slots evenly, by a rule that gives all of them the same plan (``plan``).
@@ -28,7 +28,7 @@ SLOTS: Final = 256
 
 
 class HostEntry(msgspec.Struct, array_like=True, frozen=True):
-    """A node that offers the agents: its entry in the strong store. Earlier versions ignore fields that they lack."""
+    """A node that offers the agents: its entry in the Raft store. Earlier versions ignore fields that they lack."""
 
     process: str  # the node's name and incarnation
     agent_id: int  # the agent that receives the requests for all keyed agents on the node
@@ -40,7 +40,7 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RegisteredHost(msgspec.Struct, frozen=True):
-    """A ``HostEntry`` with its lease and revision in the strong store."""
+    """A ``HostEntry`` with its lease and revision in the Raft store."""
 
     entry: HostEntry
     lease: int
@@ -91,7 +91,7 @@ class Slot:
 
 
 class SlotTable:
-    """This node's copy of the table, which a watch of the strong store keeps current."""
+    """This node's copy of the table, which a watch of the Raft store keeps current."""
 
     def __init__(self, name: str, store: StrongStore, is_gone: Callable[[str], bool]) -> None:
         """A process gets no requests while it ``is_gone``."""
@@ -161,7 +161,7 @@ class SlotTable:
         self.changed = asyncio.Event()
 
     def key_of(self, number: int) -> str:
-        """The key of a slot in the strong store."""
+        """The key of a slot in the Raft store."""
         return f"{self.prefix}slot/{number}"
 
     def host_of(self, agent_id: int) -> RegisteredHost | None:

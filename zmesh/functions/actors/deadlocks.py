@@ -16,7 +16,7 @@ from zmesh.errors import NetworkError
 from zmesh.functions.catalog import DESCRIBE
 from zmesh.functions.encoding import is_json
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.context import NodeContext
+from zmesh.messaging.runtime import NodeRuntime
 
 PROBE: Final = DESCRIBE + b"!"
 T = TypeVar("T")
@@ -39,7 +39,7 @@ def key_of(payload: bytes) -> str | None:
 
 
 async def wait_for_actor(
-    runtime: NodeContext, agent: Agent, method: str, payload: bytes, wait: Callable[[], Awaitable[T]]
+    runtime: NodeRuntime, agent: Agent, method: str, payload: bytes, wait: Callable[[], Awaitable[T]]
 ) -> T:
     """Await the reply or the next item of a method. Raises ``RequestTimeout`` at once to break a deadlock."""
 

@@ -1,6 +1,6 @@
 """Jobs: calls of durable functions that outlive their caller and survive the loss of their worker.
 
-There is no broker: the strong store (Raft) is both the queue and the journal. Spawning a job writes its record and its
+There is no broker: the Raft store (Raft) is both the queue and the journal. Spawning a job writes its record and its
 arguments there. Every node that serves the function runs a worker, which watches the unfinished jobs and claims one by
 a transaction. The revision of that claim fences all later writes, so a worker that was wrongly presumed dead can
 change nothing. A job records the result of each step. If its node dies, another worker runs the function again from
@@ -30,7 +30,7 @@ The worker's side:
 Both sides:
 
 - ``status``: the public types of a job: its state, status and steps.
-- ``records``: the keys and values in the strong store.
+- ``records``: the keys and values in the Raft store.
 - ``cron``: when a schedule is due, and its stored state.
 - ``cron_syntax``: the accepted forms of schedules and time zones, with their errors and warnings.
 - ``results``: the stored result of a job, with the JSON that a call would give.

@@ -38,7 +38,7 @@ class LargeSpawns:
 
 
 class JobBacklog:
-    """One node's view of the space that a function's unfinished jobs take in the strong store.
+    """One node's view of the space that a function's unfinished jobs take in the Raft store.
 
     A shared sum would serialize all spawners. Instead, each spawn puts the key ``count/in/SIZE_CLASS`` and each end
     puts ``count/out/SIZE_CLASS``, so the versions of these keys are counters that only grow. A spawner reads them,

@@ -1,6 +1,6 @@
 """``JobOptions``: the priority, start time and time limit that a caller gives to one job; and ``RetryPolicy``.
 
-Attached clients import this module, so it must stay free of asyncio and of the strong store.
+Attached clients import this module, so it must stay free of asyncio and of the Raft store.
 """
 
 from __future__ import annotations

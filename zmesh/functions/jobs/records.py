@@ -1,4 +1,4 @@
-"""The keys and values under which the strong store holds the jobs of one function (docs/spec/15-jobs.md).
+"""The keys and values under which the Raft store holds the jobs of one function (docs/spec/15-jobs.md).
 
 The names and the order of the fields here are a stored format, which nodes of earlier versions read and write too.
 """

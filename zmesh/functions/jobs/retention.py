@@ -15,8 +15,8 @@ from zmesh.errors import NetworkError, Refused
 from zmesh.functions.jobs.diagnostics.attempts import log_key
 from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.certificates import show_time
 from zmesh.state.budget import StoreBudget
 from zmesh.state.large_values import collect_chunks
@@ -50,7 +50,7 @@ class JobRetention:
     conditional on the job's entry in the list of ended jobs being unchanged.
     """
 
-    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext) -> None:
+    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime) -> None:
         self._store = store
         self._keys = keys
         self._runtime = runtime

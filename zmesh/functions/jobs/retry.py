@@ -1,4 +1,4 @@
-"""Writes and watches that survive an outage of the strong store or a full disk.
+"""Writes and watches that survive an outage of the Raft store or a full disk.
 
 They are built on ``zmesh.coordinator.retry``. A job must not fail only because its step cannot be stored right now.
 """
@@ -21,7 +21,7 @@ from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-STORE_TIMEOUT_S: Final = TIMEOUT_S  # for one request to the strong store
+STORE_TIMEOUT_S: Final = TIMEOUT_S  # for one request to the Raft store
 MAX_TXN_OPERATIONS: Final = 112  # etcd accepts somewhat fewer than the mesh's own store
 FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)  # each write that does not fit disturbs all users of the store
 STALLED_S: Final = 5.0  # for how long a write may fail without an incident, as during an election

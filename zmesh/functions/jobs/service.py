@@ -229,7 +229,7 @@ class JobService:
         return [schedule for schedule in found if schedule is not None]
 
     async def _function_names(self, only: str | None = None) -> builtins.list[str]:
-        """The functions that have ever had a job or a worker, and that this node may see. Creates no strong store."""
+        """The functions that have ever had a job or a worker, and that this node may see. Creates no Raft store."""
         await self._node.initial_sync.wait_until_complete()
         if not (self._strong.exists or self._strong.absence):
             return []
@@ -254,7 +254,7 @@ class JobService:
         return store
 
     async def synced_store(self, function: str) -> JobStore:
-        if not self._strong.exists:  # a node that has just joined must not create a second strong store
+        if not self._strong.exists:  # a node that has just joined must not create a second Raft store
             await self._node.initial_sync.wait_until_complete()
         return self._store(function)
 

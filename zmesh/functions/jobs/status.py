@@ -1,6 +1,6 @@
 """What callers see of a job: its id, state, status and steps.
 
-Attached clients import this module, so it must stay free of asyncio and of the strong store. The names of the fields
+Attached clients import this module, so it must stay free of asyncio and of the Raft store. The names of the fields
 are part of the stored format of ``records.py``.
 """
 

@@ -75,8 +75,8 @@ from zmesh.functions.jobs.status import (
     JobStep,
     id_suffix,
 )
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.state.budget import UsageWarning
 from zmesh.state.large_values import ChunkWriter
 from zmesh.state.protocol.chunks import needs_chunks
@@ -163,13 +163,13 @@ class _StatusWaiter:
 
 
 class JobStore(ABC):
-    """The jobs of one function in the strong store, as this node reads and writes them.
+    """The jobs of one function in the Raft store, as this node reads and writes them.
 
     Nothing about a job is cached: each method is a read or a conditional transaction, so any number of nodes can use
     the same job at once. Only waiting has state. All callers on this node that wait for a job of this function share
     one watch, since the store limits the watches of a node.
 
-    Methods raise ``MinorityPartition`` and ``Refused``, as the strong store does.
+    Methods raise ``MinorityPartition`` and ``Refused``, as the Raft store does.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class JobStore(ABC):
         strong: StrongStore,
         processes: ProcessDirectory,
         catalog: Catalog,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
     ) -> None:
         self.function = function
         self.strong = strong

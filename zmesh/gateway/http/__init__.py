@@ -1,4 +1,4 @@
-"""The HTTP frontend: a JSON API below ``/v1/``, its OpenAPI document, and the live page.
+"""The HTTP frontend: a JSON API below ``/v1/``, its OpenAPI document, and the dashboard.
 
 Each route of the API is an *operation*: a handler with the decorator ``@operation``, which declares its method, path,
 query parameters and response type. Both the Starlette route and the OpenAPI description are derived from that
@@ -8,7 +8,7 @@ declaration, so they cannot disagree. Responses that last, such as watches and s
 - ``operations.py``: the decorator, the parsing of query parameters, and the OpenAPI document.
 - ``rest.py``: the operations on nodes, messages, groups and shared state.
 - ``jobs.py``: the operations on jobs.
-- ``dashboard.py``: the live page, the operations that feed it, and ``/metrics``.
+- ``dashboard.py``: the dashboard, the operations that feed it, and ``/metrics``.
 - ``openapi.py``: adds each function of the mesh to the OpenAPI document.
 - ``sse.py``: streamed responses, and cancellation when the client disconnects.
 """

@@ -1,4 +1,4 @@
-"""The live page for people, the operations that provide its data, and the metrics for Prometheus."""
+"""The dashboard for people, the operations that provide its data, and the metrics for Prometheus."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class HistoryParams(QueryParams, frozen=True):
 class Leaders(Struct, frozen=True):
     """The leaders in the mesh.
 
-    Without a strong store there are none; ``strong`` is null if an etcd replaces the store.
+    Without a Raft store there are none; ``strong`` is null if an etcd replaces the store.
     """
 
     strong: StrongStatus | None
@@ -159,7 +159,7 @@ async def audit(request: Request, params: CountParams) -> Response:
 
 @operation("GET", "/v1/leaders", NoParams, Leaders)
 async def leaders(request: Request, _: NoParams) -> Response:
-    """The leaders of the strong store, of groups of agents and of singletons, and the holders of locks."""
+    """The leaders of the Raft store, of groups of agents and of singletons, and the holders of locks."""
     _check_operator(request)
     network = gateway_of(request).network
     try:

@@ -561,7 +561,7 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A key was written. Versions grow with each write to the key, or to any key of the strong store.
+    """A key was written. Versions grow with each write to the key, or to any key of the Raft store.
 
     The version is 0 if you may not read the key.
     """

@@ -15,5 +15,5 @@ frontend can forget a check or reveal more than another. Nothing here depends on
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
 - ``topics.py``: listing topics, and observing them.
 - ``summaries.py``: payloads as one line for people.
-- ``mesh_view.py``: snapshots of the mesh with its rates, for the live page.
+- ``mesh_view.py``: snapshots of the mesh with its rates, for the dashboard.
 """

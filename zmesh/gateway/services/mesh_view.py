@@ -1,4 +1,4 @@
-"""Snapshots of the mesh for the live page: its nodes and agents with their rates and problems.
+"""Snapshots of the mesh for the dashboard: its nodes and agents with their rates and problems.
 
 The ``Live*`` structures are the JSON of ``GET /v1/live``, so their names and fields are part of the API.
 """
@@ -115,7 +115,7 @@ class _Sample(NamedTuple):
 
 
 class MeshSampler:
-    """Samples the mesh once per second while any live page is open.
+    """Samples the mesh once per second while any dashboard is open.
 
     Nodes only report counters, so each rate is the difference between two samples. All open pages share one sample, and
     nothing runs while no page is open.

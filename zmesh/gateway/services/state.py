@@ -21,7 +21,7 @@ from zmesh.node.state_codec import readable_bytes, readable_value
 
 READ: Final = "read"
 WRITE: Final = "write"
-STRONG: Final = "strong"  # the kind of a value in the strong store
+STRONG: Final = "strong"  # the kind of a value in the Raft store
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 
 
@@ -42,7 +42,7 @@ class ClientState:
     """
 
     def __init__(self, rights: ClientRights, timeout_s: float | None = None) -> None:
-        """``timeout_s`` limits the waits for the strong store. Raises ``NotJoined``."""
+        """``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``."""
         self._rights = rights
         self._state = rights.network.state
         self._limit = {} if timeout_s is None else {"timeout_s": timeout_s}

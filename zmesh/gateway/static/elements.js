@@ -1,4 +1,4 @@
-// How the live page writes to its document. Whatever comes from the mesh becomes text or an attribute, never markup.
+// How the dashboard writes to its document. Whatever comes from the mesh becomes text or an attribute, never markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 

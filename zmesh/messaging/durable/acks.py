@@ -14,7 +14,6 @@ from msgspec.structs import astuple, replace
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import NetworkError, PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.tables import NewDeadLetter, StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
@@ -29,6 +28,7 @@ from zmesh.messaging.protocol.frames import (
     SequenceSpan,
     encode_durable,
 )
+from zmesh.messaging.runtime import NodeRuntime
 
 # For a sender to learn of an attempt, before a handler starts that may kill this process.
 REPORT_TIMEOUT_S: Final = 1.0
@@ -44,7 +44,7 @@ class DurableBatchAcks:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         locator: AgentLocator,
         link_to: Callable[[str], Outbox],
         loopback: Callable[[DurableBatchAck], None],

@@ -12,7 +12,6 @@ from math import inf
 from typing import Final, Protocol, cast
 
 from zmesh.errors import NetworkError, ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
@@ -20,6 +19,7 @@ from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
+from zmesh.messaging.runtime import NodeRuntime
 
 STALLED_S: Final = 1.0  # a work item that takes longer holds up those behind it, so other agents may have them
 SILENCE_CHECKS: Final = 10  # of a handler within the time for which it may be silent
@@ -120,7 +120,7 @@ class InboxDispatcher:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         mailboxes: Mailboxes,
         on_progress: Callable[[DispatchedSpan], None],
         silence_s: float,

@@ -16,7 +16,6 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, Refused
-from zmesh.messaging.context import NodeContext, unsealed
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
@@ -42,6 +41,7 @@ from zmesh.messaging.protocol.durable import (
 )
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
 
@@ -75,7 +75,7 @@ class Deduplicator:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         machine: DurableReceiver,
         table: InboxTable,
         locator: AgentLocator,
@@ -146,7 +146,7 @@ class DurableInbox:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         mailboxes: Mailboxes,
         journal: MessageJournal,
         acks: DurableBatchAcks,

@@ -21,7 +21,6 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receipts import SpanProgress
@@ -35,6 +34,7 @@ from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome
 from zmesh.messaging.protocol.work_queue import Reachability
+from zmesh.messaging.runtime import NodeRuntime
 
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # a node that claims a higher number would leave a sequence too few
 
@@ -73,7 +73,7 @@ class DurableOutbox:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         journal: MessageJournal,
         acks: DurableBatchAcks,
         limit_bytes: int,
@@ -560,7 +560,7 @@ class Renumberer:
     last number in one transaction, and it is sent again. Ids and order stay.
     """
 
-    def __init__(self, runtime: NodeContext, spans: OutboxSpans, shipper: Shipper, producer_id: int) -> None:
+    def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, shipper: Shipper, producer_id: int) -> None:
         self._runtime = runtime
         self._spans = spans
         self._table = spans.table

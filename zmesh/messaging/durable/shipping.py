@@ -9,7 +9,6 @@ from itertools import islice
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.batches import as_records
 from zmesh.messaging.durable.locator import AgentLocator, is_queue
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
@@ -35,6 +34,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import WorkBacklog
+from zmesh.messaging.runtime import NodeRuntime
 
 
 class DurableBatchQueue:
@@ -67,7 +67,7 @@ class Shipper:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         spans: OutboxSpans,
         locator: AgentLocator,
         producer_id: int,

@@ -16,13 +16,13 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.locator import AgentLocator, GroupQueue, decode_target, may_overtake
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
+from zmesh.messaging.runtime import NodeRuntime
 
 # For a sender to reassign its work itself, or to be found by a node that has started or was cut off.
 UNATTENDED_S: Final = 5.0
@@ -40,7 +40,7 @@ class OrphanedWork:
     returns reclaims its work before it reassigns any, and so learns that these items are gone.
     """
 
-    def __init__(self, runtime: NodeContext, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._runtime = runtime
         self._locator = locator
         self._inbox = inbox
@@ -157,7 +157,7 @@ class OrphanedWork:
 class WaitingMessages:
     """Keeps a problem open for each absent or stuck agent that messages in the journal have been waiting for."""
 
-    def __init__(self, runtime: NodeContext, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
         self._access = runtime.access
         self._inbox = inbox

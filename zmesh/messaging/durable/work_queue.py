@@ -14,7 +14,6 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
 from zmesh.messaging.durable.locator import AgentLocator, decode_target, is_queue, may_overtake
@@ -41,6 +40,7 @@ from zmesh.messaging.protocol.frames import (
     SequenceSpan,
 )
 from zmesh.messaging.protocol.work_queue import AbsenceTracker, Reachability, ranges_of
+from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------
 
@@ -78,7 +78,7 @@ class WorkQueue:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         spans: OutboxSpans,
         shipper: Shipper,
         locator: AgentLocator,
@@ -460,7 +460,7 @@ class ReceivedWork:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         machine: DurableReceiver,
         spans: InboxSpans,
         updates: InboxUpdates,

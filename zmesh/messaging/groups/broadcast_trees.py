@@ -17,7 +17,6 @@ from msgspec import Struct
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.links.dispatcher import RecordDispatcher
@@ -43,6 +42,7 @@ from zmesh.messaging.protocol.plumtree import (
     TreeMessage,
 )
 from zmesh.messaging.protocol.plumtree_codec import LeaveTree, SignedFrame, decode_tree, encode_tree
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.publish")
@@ -71,7 +71,7 @@ class BroadcastTrees:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         dispatcher: RecordDispatcher,
         links: LinkTable,
         members: LocalMembers,
@@ -616,7 +616,7 @@ class _Waiting(NamedTuple):
 class NeighbourLink:
     """Sends to one neighbour, over one session, in order. What the link has no room for waits here with its credit."""
 
-    def __init__(self, runtime: NodeContext, link: Link) -> None:
+    def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
         self.is_held_back = False  # it accepts nothing, so nothing more is sent to it
         self._runtime = runtime

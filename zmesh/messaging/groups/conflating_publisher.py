@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.wildcards import WildcardIndex
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
 from zmesh.messaging.groups.unicast import NORMAL, UnicastChannel
 from zmesh.messaging.links.link import LinkTable
@@ -25,6 +24,7 @@ from zmesh.messaging.protocol.frames import encode, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, ConflatedRound, LatestMessage, RoundRequest, Subject
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
 MAX_SUBJECTS: Final = 10_000  # that wait in a buffer, or for an agent: as many as a group retains by default
@@ -143,7 +143,7 @@ class ConflatingPublisher:
     """
 
     def __init__(
-        self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, publish_socket: PublishSocket
+        self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, publish_socket: PublishSocket
     ) -> None:
         self._publish_socket = publish_socket
         self._runtime = runtime

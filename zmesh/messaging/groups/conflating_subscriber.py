@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.conflating_publisher import (
     MAX_SUBJECTS,
     ConflatingPublisher,
@@ -56,6 +55,7 @@ from zmesh.messaging.protocol.topic_codec import (
     decode_unicast,
 )
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 
@@ -115,7 +115,7 @@ class ConflatingSubscriber:
     agent was busy with another publisher. Then the subscriber first asks the publisher whether there is a newer one.
     """
 
-    def __init__(self, runtime: NodeContext, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
+    def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
         self.agent_id = mailbox.agent_id
         self.topics: dict[bytes, int] = {}  # its subscriptions, and how many retained messages it wants of each
         self.served_at = -inf
@@ -333,7 +333,7 @@ class ConflatingSubscribers:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         mailboxes: Mailboxes,
         members: LocalMembers,
         unicast: UnicastChannel,

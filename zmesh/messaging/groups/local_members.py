@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches
 from zmesh.errors import Refused
-from zmesh.messaging.context import NodeContext, unsealed
 from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -41,6 +40,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
 
@@ -104,11 +104,11 @@ class PublishedMessages(Struct, gc=False):
         return self.options is not None and self.options.message_type < SEALED
 
 
-def opened_records(runtime: NodeContext, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
+def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
     return [opened for record in records if (opened := opened_record(runtime, origin, record)) is not None]
 
 
-def opened_record(runtime: NodeContext, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
+def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
     """Decrypt a sealed record. None, and a loss, if it cannot be opened, or had to be sealed and is not."""
     purpose = purpose_of_publication(record.from_agent, origin.group)
     if sealed_purpose(record.payload) == purpose:
@@ -176,7 +176,7 @@ UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring
 class Newcomers:
     """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
 
-    def __init__(self, runtime: NodeContext) -> None:
+    def __init__(self, runtime: NodeRuntime) -> None:
         self._access = runtime.access
         self._wait_s = runtime.with_min_wait(UNKNOWN_S)
         self._until: dict[str, float] = {}  # by node
@@ -214,7 +214,7 @@ class LocalMembers:
     broadcasts. Members of queue groups and conflating members are managed elsewhere.
     """
 
-    def __init__(self, runtime: NodeContext, mailboxes: dict[int, Mailbox]) -> None:
+    def __init__(self, runtime: NodeRuntime, mailboxes: dict[int, Mailbox]) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._clock = runtime.clock

@@ -17,12 +17,12 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.base.wildcards import matches
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.protocol.frames import RetainedRecord, encode
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
 from zmesh.messaging.protocol.topics import LargeFrame, RetainedMessage
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ def queued_size(frame: ObservedFrame) -> int:
     return len(frame.data) + len(frame.body) + MESSAGE_BYTES * frame.count
 
 
-def may_observe(runtime: NodeContext, node_id: str, group: str) -> bool:
+def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
     """Whether a node may subscribe to a group. This is asked for each frame, so refusals are not counted."""
     access = runtime.access
     if access.is_suspended or access.must_wait(node_id):
@@ -97,7 +97,7 @@ class ObserverFeed:
     """Sends published frames to one observer, as fast as its link and the rate limits allow, and skips the rest."""
 
     def __init__(
-        self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, node_id: str, request: ObserveRequest
+        self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, node_id: str, request: ObserveRequest
     ) -> None:
         self.node_id = node_id
         self.request = request
@@ -209,7 +209,7 @@ class ObserverFeeds:
     references to frames that were encoded anyway, so a skipped message costs no CPU time and no bandwidth.
     """
 
-    def __init__(self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
         self.feeds: dict[tuple[str, str], ObserverFeed] = {}
         self._runtime = runtime
         self._links = links

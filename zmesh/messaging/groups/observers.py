@@ -15,7 +15,6 @@ from msgspec.structs import astuple, replace
 
 from zmesh.base.model import AgentMessage, MissedMessages
 from zmesh.errors import PeerLost, ProtocolViolation, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import (
     LocalMembers,
     Newcomers,
@@ -37,6 +36,7 @@ from zmesh.messaging.outbox import Origin, retained_messages
 from zmesh.messaging.protocol.frames import TopicRecordGroup, decode_topic_frame
 from zmesh.messaging.protocol.topic_codec import MAX_OBSERVED, ObservedFrame, ObserveRequest, decode_retained_record
 from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
 # The reader formats each message on the node's event loop, so it yields to the loop after this many.
@@ -51,7 +51,7 @@ class Observer:
     decoded only when the reader gets to them.
     """
 
-    def __init__(self, runtime: NodeContext, members: LocalMembers, agent_id: int, request: ObserveRequest) -> None:
+    def __init__(self, runtime: NodeRuntime, members: LocalMembers, agent_id: int, request: ObserveRequest) -> None:
         self.agent_id = agent_id
         self.request = request
         self._runtime = runtime

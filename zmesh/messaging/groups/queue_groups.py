@@ -16,7 +16,6 @@ from msgspec import Struct
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
 from zmesh.base.model import Encoding, MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
 from zmesh.messaging.losses import HANDLED
 from zmesh.messaging.outbox import Outbox, Route
@@ -25,6 +24,7 @@ from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.router import Destination, Router, has_room
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.messages")
@@ -44,7 +44,7 @@ class Queues:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         registry: Registry,
         router: Router,
         requests: OpenRequests,

@@ -9,10 +9,10 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
+from zmesh.messaging.runtime import NodeRuntime
 
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # before the publisher stops waiting for the whole node
 BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
@@ -79,7 +79,7 @@ class SlowConsumers:
     """
 
     def __init__(
-        self, runtime: NodeContext, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
+        self, runtime: NodeRuntime, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
     ) -> None:
         """``receivers`` counts the agents of a topic. ``missed`` gets an agent and a gap: origin, first, count."""
         self._runtime = runtime

@@ -15,7 +15,6 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
@@ -62,6 +61,7 @@ from zmesh.messaging.protocol.topics import (
     SubscriberEffect,
     TopicSubscriber,
 )
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress, SubscribeSocket
 
@@ -90,7 +90,7 @@ class Subscriptions:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         links: LinkTable,
         mailboxes: Mailboxes,
         members: LocalMembers,
@@ -592,7 +592,7 @@ class PeerSubscription:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         links: LinkTable,
         node_id: str,
         incarnation: int,
@@ -843,7 +843,7 @@ class TopicFeed:
 class RetainedReplays:
     """The unfinished replays of this node."""
 
-    def __init__(self, runtime: NodeContext, links: LinkTable, mailboxes: Mailboxes) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
         self._links = links
         self._mailboxes = mailboxes
@@ -924,7 +924,7 @@ class RetainedReplay:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         links: LinkTable,
         mailboxes: Mailboxes,
         feed: TopicFeed,

@@ -28,7 +28,6 @@ from zmesh.base.limits import (
 from zmesh.base.model import Encoding, MessageType
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
 from zmesh.messaging.groups.local_members import (
@@ -83,6 +82,7 @@ from zmesh.messaging.protocol.topics import (
     SubscriberLagging,
     TopicPublisher,
 )
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_encoding
 from zmesh.transport.interfaces import PublishSocket
 
@@ -104,7 +104,7 @@ class FlushBatch:
 
     __slots__ = ("_links", "frames", "now", "room_bytes", "timestamp")
 
-    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._links = links
         self.now = runtime.clock()
         self.timestamp = runtime.wall_ms()
@@ -130,7 +130,7 @@ class FlushBatch:
 class TopicFlusher:
     """Flushes all topics that have new messages, once in each tick of the loop."""
 
-    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
         self._due: dict[PublishedTopic, None] = {}
@@ -164,7 +164,7 @@ class TopicFlusher:
 class TopicParts(Struct, frozen=True):
     """The parts of a node that all its topics use."""
 
-    runtime: NodeContext
+    runtime: NodeRuntime
     links: LinkTable
     mailboxes: Mailboxes
     publish_socket: PublishSocket

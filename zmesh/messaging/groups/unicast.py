@@ -14,7 +14,6 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import Link, LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox, Route
@@ -22,6 +21,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
+from zmesh.messaging.runtime import NodeRuntime
 
 # The priority of every header: a frame's urgent record groups are read first, which could separate it from its body.
 NORMAL: Final = int(MessagePriority.NORMAL)
@@ -36,7 +36,7 @@ class UnicastChannel:
     that it need not be copied.
     """
 
-    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
@@ -115,7 +115,7 @@ class LargeMessages:
     It also sends the repairs that a congested link cannot take at once.
     """
 
-    def __init__(self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.mailboxes.mailbox import UNKNOWN_S
@@ -20,6 +19,7 @@ from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pending_requests import REFUSED
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 
 QUEUED: Final = Kind.QUEUED
 ABOUT_REQUESTS: Final = frozenset({Kind.CANCEL, Kind.CREDIT, Kind.WATCH})
@@ -48,7 +48,7 @@ class MessageAccessCheck:
     A group is delayed while its sender is unknown. Delayed groups hold their credit, so the window limits their size.
     """
 
-    def __init__(self, runtime: NodeContext, undeliverable: Undeliverable, deliver: Deliver) -> None:
+    def __init__(self, runtime: NodeRuntime, undeliverable: Undeliverable, deliver: Deliver) -> None:
         """``deliver`` gets the record groups that have waited and are then admitted."""
         self._runtime = runtime
         self._access = runtime.access

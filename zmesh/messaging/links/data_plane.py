@@ -8,7 +8,6 @@ from typing import Any
 
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.timers import IDLE_INTERVAL_S
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.links.loopback import LocalOutbox
@@ -16,6 +15,7 @@ from zmesh.messaging.links.status_reports import MessageReports
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.session import PROBE_WAIT
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.transport.interfaces import Transports
@@ -48,7 +48,7 @@ class DataPlane:
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
-        self.runtime = NodeContext(
+        self.runtime = NodeRuntime(
             loop,
             transports,
             node_id,

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh.errors import NetworkError, PeerLost, Refused
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
@@ -39,6 +38,7 @@ from zmesh.messaging.protocol.frames import (
     decode_control,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SessionKeyCache
@@ -66,7 +66,7 @@ class RecordDispatcher:
     is returned later, through the ``CreditWindow``, which is how backpressure reaches the sender.
     """
 
-    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, requests: OpenRequests) -> None:
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, requests: OpenRequests) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
         self.mailboxes = mailboxes

@@ -42,7 +42,6 @@ from zmesh.base.limits import (
 from zmesh.base.model import MessagePriority
 from zmesh.base.process.timers import earliest
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.losses import messages_among
@@ -84,6 +83,7 @@ from zmesh.messaging.protocol.session import (
     Verdict,
     match_session,
 )
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.protocol.chains import show_span
 from zmesh.transport.interfaces import PeerAddress
 
@@ -1375,7 +1375,7 @@ class LinkTable:
 
     def __init__(
         self,
-        runtime: NodeContext,
+        runtime: NodeRuntime,
         dispatcher: RecordDispatcher,
         *,
         idle_link_s: float,

@@ -12,13 +12,13 @@ from msgspec import Struct
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import MessageFailed, NetworkError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import ControlMessage, OutcomeReport, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 
 HIGH: Final = int(MessagePriority.HIGH)
 LOCAL_WINDOW_BYTES: Final = 1024 * 1024  # that may wait in this process before a sender must let handlers run
@@ -45,7 +45,7 @@ class LocalOutbox(Outbox):
 
     __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
 
-    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher) -> None:
+    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher) -> None:
         prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{runtime.node_id}:"
         super().__init__(runtime.loop, LOCAL_WINDOW_BYTES, Origin(runtime.node_id, prefix, clock=runtime.clock), prefix)
         self.origin.outbox = self

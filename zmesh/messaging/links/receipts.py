@@ -22,13 +22,13 @@ from zmesh.base.model import MessageState, is_number
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
 from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import HANDLED, OnOutcome
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 
 T = TypeVar("T")
 FORGOTTEN: Final = "forgotten"
@@ -164,7 +164,7 @@ class DeliveryStatus:
     messages whose outcome is awaited cost anything.
     """
 
-    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
         self._runtime = runtime
         self._access_check = access_check
         self._mailboxes = mailboxes

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from zmesh.base.model import MessageState
 from zmesh.errors import JournalError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import Loss
+from zmesh.messaging.runtime import NodeRuntime
 
 UNKNOWN: Final = "unknown"
 UNKNOWN_ID: Final = (
@@ -31,7 +31,7 @@ UNKNOWN_ID: Final = (
 class MessageReports:
     """Reports what this node knows of a message, by its id, to its own user and to other nodes."""
 
-    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
+    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
         """``local`` is the outbox for messages within this node."""
         self._runtime = runtime
         self._delivery_status = dispatcher.delivery_status

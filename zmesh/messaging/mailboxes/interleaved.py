@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from itertools import count, repeat
 from typing import Final
 
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
+from zmesh.messaging.runtime import NodeRuntime
 
 MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
 
@@ -25,7 +25,7 @@ GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 class InterleavedDelivery:
     """Calls handlers directly, and passes the messages that need a check, or must wait, to the general path."""
 
-    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, general_path: GeneralPath) -> None:
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, general_path: GeneralPath) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._general_path = general_path

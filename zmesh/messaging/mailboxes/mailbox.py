@@ -27,7 +27,6 @@ from zmesh.base.process.timers import Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.errors import HandledElsewhere, PeerLost
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow, WaitingBatches
 from zmesh.messaging.mailboxes.handlers import (
@@ -62,6 +61,7 @@ from zmesh.messaging.protocol.frames import (
     decode_watch,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
 from zmesh.security.policy.rules import Act
@@ -1459,7 +1459,7 @@ class Mailboxes(dict[int, Mailbox]):
     waiting messages are authorized again.
     """
 
-    def __init__(self, runtime: NodeContext) -> None:
+    def __init__(self, runtime: NodeRuntime) -> None:
         super().__init__()
         self._runtime = runtime
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)

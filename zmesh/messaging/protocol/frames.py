@@ -838,7 +838,7 @@ class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
 
 
 class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
-    """What a replica of the strong store has, and which voters it knows (docs/spec/12-shared-state.md)."""
+    """What a replica of the Raft store has, and which voters it knows (docs/spec/12-shared-state.md)."""
 
     name: str
     group_id: bytes

@@ -47,7 +47,7 @@ class MessageRoutes:
         self.by_capability: dict[object, CapabilityRoute] = {}
         self.sealed: dict[int, SealedRoute] = {}
 
-    def set_no_delay(
+    def try_send(
         self,
         from_agent: int,
         to: int | Capability,
@@ -207,7 +207,7 @@ class CapabilityRoute:
         encoding: Encoding,
         trace: TraceHeaders | None,
     ) -> Receipt | None:
-        """As ``MessageRoutes.set_no_delay``, to the chosen agent."""
+        """As ``MessageRoutes.try_send``, to the chosen agent."""
         if type(payload) is not bytes:
             return None
         size = len(payload)

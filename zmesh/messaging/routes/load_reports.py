@@ -8,8 +8,8 @@ from math import inf
 from typing import Final, Protocol
 
 from zmesh.base.records import MAX_LOAD, MAX_LOADS
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import Loads
 
 LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most
@@ -29,7 +29,7 @@ class LoadReports:
     """Reports this node's busiest agents ten times a second while it works, and knows the reports of other nodes."""
 
     def __init__(
-        self, runtime: NodeContext, mailboxes: Mailboxes, control: LoadChannel, choosable: Callable[[], Iterable[int]]
+        self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadChannel, choosable: Callable[[], Iterable[int]]
     ) -> None:
         """``choosable`` returns the agents of this node that have a capability."""
         self._node_id = runtime.node_id

@@ -16,12 +16,12 @@ from zmesh.base.model import Capability, Choice
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import Chooser, Target
 from zmesh.messaging.routes.load_reports import LOADS_INTERVAL_S, LoadReports
 from zmesh.messaging.routes.slow_peers import SlowPeerDetector
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import checked_capability
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
@@ -93,7 +93,7 @@ class Router:
     """
 
     def __init__(
-        self, runtime: NodeContext, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
+        self, runtime: NodeRuntime, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
     ) -> None:
         self._runtime = runtime
         self._links = links

@@ -11,10 +11,10 @@ from math import inf
 from typing import Final
 
 from zmesh.base.process.timers import TICK_S
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import Link, LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
+from zmesh.messaging.runtime import NodeRuntime
 
 LONGEST_STEP_S: Final = 2 * TICK_S  # if this node was stalled, acknowledgements may wait unread in its sockets
 MIN_WAIT_DIVISOR: Final = 30  # of ``least_wait_s``: machines that are known to stall get a second
@@ -25,7 +25,7 @@ ACKNOWLEDGED_FACTOR: Final = 3  # for a request that the node has acknowledged: 
 class SlowPeerDetector:
     """The links whose peers are late, and the requests that would rather ask another node then."""
 
-    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self.nodes: dict[str, None] = {}  # that are late now; others may read it
         self.watchers: dict[Callable[[], None], None] = {}  # called again and again while some node is late
         self._links = links

@@ -122,7 +122,7 @@ class MeshActivity:
 
     def _with_problems(self, report: ActivityReport, asker: str) -> ActivityReport:
         """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
-        # Not ``may``, which counts a refusal: a live page asks each second.
+        # Not ``may``, which counts a refusal: a dashboard asks each second.
         may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
         problems = [
             (each.kind, each.at_ms, _detail(each.source), _detail(each.reason))

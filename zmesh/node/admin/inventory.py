@@ -315,6 +315,6 @@ def _has_departed(machine: Machine, inventory: Inventory) -> bool:
 
 
 def _directory_of(record: NodeRecord) -> tuple[bool, str]:
-    """What the nodes of one key directory have in common. With the founding key, they can have any names."""
+    """What the nodes of one key directory have in common. With the root CA key, they can have any names."""
     is_founding = record.authority is AuthorityPart.FOUNDING
     return is_founding, record.machine if is_founding else machine_of(record.node_id)

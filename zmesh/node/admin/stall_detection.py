@@ -16,12 +16,12 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import replica_warning
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.environment import ControlPlaneApi
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
@@ -91,7 +91,7 @@ class _Stall(Struct):
 class LinkWatch:
     """Finds peers that are alive, but acknowledge nothing. It does not matter which transport or direction fails."""
 
-    def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry, control: ControlPlaneApi) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, registry: Registry, control: ControlPlaneApi) -> None:
         self._control = control
         self._timers = runtime.timers
         self._incidents = runtime.incidents
@@ -153,7 +153,7 @@ class _Gaps(Struct):
 class FeedWatch:
     """Finds peers whose messages to groups do not arrive. These have a port of their own, and no acknowledgements."""
 
-    def __init__(self, runtime: NodeContext, subscriptions: Subscriptions, registry: Registry) -> None:
+    def __init__(self, runtime: NodeRuntime, subscriptions: Subscriptions, registry: Registry) -> None:
         self._runtime = runtime
         self._limit_s = runtime.with_min_wait(STALLED_S)
         self._subscriptions = subscriptions
@@ -215,7 +215,7 @@ CHECKS_PER_BLOCK: Final = 8  # meanwhile, within that length: more would add to 
 class LoopWatch:
     """Finds an event loop that is blocked again and again, each time for a moment."""
 
-    def __init__(self, runtime: NodeContext, registry: Registry) -> None:
+    def __init__(self, runtime: NodeRuntime, registry: Registry) -> None:
         self._runtime = runtime
         self._registry = registry
         self._limit_s = runtime.with_min_wait(BLOCKED_SHARE * LOOP_WINDOW_S)
@@ -307,7 +307,7 @@ class _AgentHistory:
 class AgentWatch:
     """Finds agents whose handlers raise, or in which requests time out."""
 
-    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, registry: Registry) -> None:
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, registry: Registry) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._registry = registry

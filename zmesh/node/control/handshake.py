@@ -101,7 +101,7 @@ logger = logging.getLogger("zmesh.control")
 
 
 _Address = tuple[str, int]
-FindAuthority = Callable[[], Authority | None]  # returns this machine's share in the authority, which may change
+FindAuthority = Callable[[], Authority | None]  # returns this machine's delegation, which may change
 
 REVOKED_KEYS: Final = "this machine's keys were revoked: it must join again with new ones"
 RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be answered

@@ -37,7 +37,7 @@ from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 SCAN_INTERVAL_S: Final = 5.0  # between two scans for nodes that have ended, while a policy is in force
 ANSWER_S: Final = 0.5  # between two checks whether other nodes have what is to be removed
 ANSWER_ROUNDS: Final = 5  # so many take longer than the time between two digests of a replica
-STATUS_S: Final = 3.0  # for the leader of the strong store to answer
+STATUS_S: Final = 3.0  # for the leader of the Raft store to answer
 # Programs that start wait while smaller files are cleaned. Larger ones could take longer than they wait.
 BRIEF_BYTES: Final = 32 * 1024 * 1024
 

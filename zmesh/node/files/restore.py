@@ -1,6 +1,6 @@
 """Restores a backup of a machine into a home directory that does not have its mesh.
 
-The result is stale data. Journals of durable messages and of the strong store stay as they were, so that other nodes
+The result is stale data. Journals of durable messages and of the Raft store stay as they were, so that other nodes
 detect the rollback from what they remember of this one. What no other machine knows is repaired here, or reported to
 the operator.
 """

@@ -1,6 +1,6 @@
 """The certificate authority of a mesh: who is admitted, and who is revoked.
 
-The machine that creates a mesh holds its root key, the *founding key*. It can give other machines a *share*: a
+The machine that creates a mesh holds its root CA key. It can give other machines a *share*: a
 certificate that lets them act as the authority too. There is no server. The authority is code that runs on these
 machines, in a node or in a command, and keeps its records in the key directory.
 

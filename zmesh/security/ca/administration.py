@@ -367,7 +367,7 @@ class Administration:
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )
         protected = self._protect_own(members, now_ms)
-        if roles is not None:  # from now on, only the founding key's word on them counts
+        if roles is not None:  # from now on, only the root CA key's word on them counts
             protected.append(
                 self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
             )
@@ -591,7 +591,7 @@ def revocations(rulings: Rulings) -> list[Ruling]:
 
 
 def holders(rulings: Rulings) -> list[Ruling]:
-    """The rulings by which nodes hold the authority, beside the founding key."""
+    """The rulings by which nodes hold the authority, beside the root CA key."""
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.AUTHORITY]
 
 

@@ -357,7 +357,7 @@ class AuthorityRecords(StoredRecord, dict=True):
     next_serial: int = 1
     certificates: dict[str, IssuedCertificate] = msgspec.field(default_factory=dict)  # by name
     invitations: dict[bytes, IssuedInvitation] = msgspec.field(default_factory=dict)  # by invitation id
-    strong_group: bytes = b""  # the id of the strong store's group, once its founder is chosen
+    strong_group: bytes = b""  # the id of the Raft store's group, once its founder is chosen
     strong_founder: str = ""
 
     @cached_property
@@ -513,7 +513,7 @@ def _act(
 
 
 NODE_LIFE_MS = 365 * DAY_MS
-SHARE_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the founding key
+SHARE_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the root CA key
 MAX_INVITATIONS = 1000  # stored at a time
 MAX_VALID_MS = 30 * DAY_MS  # of an invitation, since anyone who finds it can join
 MAX_MACHINES = 1000  # for one invitation
@@ -546,7 +546,7 @@ class NameRules:
 
 
 class Share(HoldsSecrets, Struct, frozen=True):
-    """A node's share in the authority: its signing key, and the founding key's certificate for it."""
+    """A node's delegation: its signing key, and the root CA key's certificate for it."""
 
     name: str
     signing_seed: bytes
@@ -567,7 +567,7 @@ class Authority(HoldsSecrets):
         self._mesh = mesh
         self._signing_seed = key.signing_seed
         self._store = AuthorityStore(directory)
-        self.share = key if isinstance(key, Share) else None  # this machine's share; None if it has the founding key
+        self.share = key if isinstance(key, Share) else None  # this machine's share; None if it has the root CA key
         self.public = mesh.authority_public  # Ed25519, 32 bytes
         self.mesh_id = mesh_id_of(self.public)  # 32 hexadecimal digits
 

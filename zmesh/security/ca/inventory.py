@@ -96,7 +96,7 @@ class InventoryListing(Struct, frozen=True):
 class _SignedPage(Struct, frozen=True, array_like=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the founding key
+    certificate: bytes  # of the signer; empty for the root CA key
 
 
 @exported_from("zmesh.security")

@@ -80,7 +80,7 @@ RECOVERY_CHECK_BYTES = 3  # with the seed they make 56 characters
 
 
 def recovery_code_of(signing_seed: bytes) -> str:
-    """The founding key as a recovery code to write down: 14 groups of four letters and digits."""
+    """The root CA key as a recovery code to write down: 14 groups of four letters and digits."""
     check = hashlib.blake2b(signing_seed).digest()[:RECOVERY_CHECK_BYTES]
     text = base64.b32encode(signing_seed + check).decode()
     return "-".join(text[start : start + 4] for start in range(0, len(text), 4))
@@ -433,7 +433,7 @@ class MeshFile(StoredRecord):
 
 
 class AuthorityFile(StoredRecord):
-    """``HOME/MESH/authority/key.msgpack``: the founding key, only where the mesh was founded or the key restored."""
+    """``HOME/MESH/authority/key.msgpack``: the root CA key, only where the mesh was founded or the key restored."""
 
     file_kind = "authority"
 

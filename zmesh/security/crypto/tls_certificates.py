@@ -71,7 +71,7 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
 WEB_LIFE: Final = timedelta(days=397)  # browsers refuse longer ones of public authorities
 CLOCKS_DIFFER: Final = timedelta(days=2)
 AUTHORITY_PERIOD: Final = datetime(2025, 1, 1), datetime(2049, 12, 31)
-# These are the only names and addresses for which the authority is trusted. So a stolen founding key cannot be used to
+# These are the only names and addresses for which the authority is trusted. So a stolen root CA key cannot be used to
 # fake a bank's site.
 LOCAL_NAMES: Final = ("localhost", "local", "lan", "home", "internal", "home.arpa")
 LOCAL_NETWORKS: Final = tuple(

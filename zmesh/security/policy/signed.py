@@ -37,7 +37,7 @@ class SignedPolicy(Struct, frozen=True):
     """An order with a genuine signature."""
 
     order: PolicyOrder
-    signer: KeyNames | None  # the node that signed it; None for the founding key
+    signer: KeyNames | None  # the node that signed it; None for the root CA key
     data: bytes
 
     def rank(self) -> tuple[int, bytes]:
@@ -52,7 +52,7 @@ class SignedPolicy(Struct, frozen=True):
 class _SignedBody(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the founding key
+    certificate: bytes  # of the signer; empty for the root CA key
     kind: int = 1  # a ruling has no such field
 
 

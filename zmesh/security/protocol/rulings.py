@@ -1,6 +1,6 @@
 """Rulings: the standing of a node's keys in the mesh (docs/spec/04-trust.md, section 8).
 
-A certificate binds keys to a name for a year. A ruling revokes those keys, or gives them a share in the authority. The
+A certificate binds keys to a name for a year. A ruling revokes those keys, or gives them a delegation. The
 authority signs rulings, and every node stores all of them. ``RulingBook`` decides which ones are in force. Two books
 with the same rulings agree, whatever the order of arrival, so nodes only need to exchange their rulings.
 """
@@ -19,7 +19,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.security.protocol.chains import KEY_BYTES, NAME_PATTERN
 
 FINGERPRINT_BYTES: Final = 10  # 80 bits: short enough to read aloud, too long to find another key with the same one
-MAX_RULINGS: Final = 4096  # signed by the founding key, and as many by all others: at most 3 MB of each kind
+MAX_RULINGS: Final = 4096  # signed by the root CA key, and as many by all others: at most 3 MB of each kind
 MAX_NUMBER: Final = (1 << 63) - 1
 DIGEST_MASK: Final = (1 << 64) - 1
 
@@ -82,7 +82,7 @@ class CertifiedKeys(Struct, frozen=True):
 
     names: tuple[str, ...]  # of the nodes
     public_keys: tuple[KeyNames, ...]
-    is_by_share: bool  # the last node has certified the one before it by its share in the authority
+    is_by_share: bool  # the last node has certified the one before it by its delegation
     issued_ms: int = 0  # the start of the machine's certificate
 
 
@@ -90,21 +90,21 @@ class SignedRuling(Struct, frozen=True):
     """A ruling whose signature has been verified."""
 
     ruling: Ruling
-    signer: KeyNames | None  # the node that signed it; None for the founding key
+    signer: KeyNames | None  # the node that signed it; None for the root CA key
     data: bytes  # as it is sent and stored
 
 
 class RulingBook:
     """All rulings known to a node. It holds no keys: signatures are verified before.
 
-    A ruling signed by the founding key always counts. One signed by another holder of the authority counts while the
+    A ruling signed by the root CA key always counts. One signed by another holder of the authority counts while the
     signer holds the authority, and never if it is about another holder. So a stolen share cannot be used to shut out
-    the other holders, and all its rulings are void once the founding key revokes the share.
+    the other holders, and all its rulings are void once the root CA key revokes the share.
     """
 
     def __init__(self) -> None:
         self._about: dict[bytes, dict[bytes, SignedRuling]] = {}  # by the name of the keys, then by the signer's
-        self._founding_count = 0  # rulings by the founding key
+        self._founding_count = 0  # rulings by the root CA key
         self._other_count = 0  # rulings by holders of a share
         self.digest = 1  # of all rulings; never 0, which means that a node knows no rulings
 
@@ -120,7 +120,7 @@ class RulingBook:
         """The reason to refuse this chain: the name of the node in it that a ruling excludes, and the ruling.
 
         Names below a revoked one are revoked too. So is a node that was certified by a node that has lost the
-        authority, unless the founding key has certified it since.
+        authority, unless the root CA key has certified it since.
         """
         if not self._about:
             return None

@@ -11,7 +11,7 @@ For the weak store:
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
 - ``placement``: which nodes store a shard, how shards move, and quorums
 
-For the strong store:
+For the Raft store:
 
 - ``raft/``: the replicated log
 - ``kv_store``: the key-value store that the log's commands build, with leases and watches

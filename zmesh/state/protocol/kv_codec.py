@@ -1,4 +1,4 @@
-"""Encoding for the strong store: Raft's messages, the log's commands, and requests to the group that holds the store.
+"""Encoding for the Raft store: Raft's messages, the log's commands, and requests to the group that holds the store.
 
 The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-state.md.
 """
@@ -95,7 +95,7 @@ def _check_entries(message: Append) -> None:
                 Configuration.from_bytes(payload)
 
 
-# -- commands: the entries of the strong store's log -------------------------------------------------------------------
+# -- commands: the entries of the Raft store's log -------------------------------------------------------------------
 #
 # Encoding a command also checks it, so that its caller learns of errors. The leader decodes every request before it
 # appends it to the log, since every replica must be able to read the log.
@@ -306,7 +306,7 @@ class GroupAction(enum.IntEnum):
 
     SNAPSHOT = 0
     TRANSFER = 1
-    FOUND = 2  # create the strong store, unless there is one
+    FOUND = 2  # create the Raft store, unless there is one
 
 
 class ManageGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -381,7 +381,7 @@ class MemberMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     sender: NodeName
     receiver: NodeName
-    service: Annotated[int, Meta(ge=2, le=3)]  # of the channel: a message of Raft, or of the strong store
+    service: Annotated[int, Meta(ge=2, le=3)]  # of the channel: a message of Raft, or of the Raft store
     payload: bytes
 
 

@@ -1,4 +1,4 @@
-"""The strong store: a key-value store that every member of the group builds from the same log, as etcd does.
+"""The Raft store: a key-value store that every member of the group builds from the same log, as etcd does.
 
 The commands in the log and the store's answers come first, then ``KeyValueStore`` and its snapshots. The rest is not
 part of the replicated state: the lease clocks of the leader and of the holder, and an index of watchers

@@ -49,7 +49,7 @@ class EpochPlannerSettings(Struct, frozen=True):
 
 
 class EpochPlanner:
-    """Plans the next epoch. One node of the mesh does so at a time; the strong store puts epochs in order."""
+    """Plans the next epoch. One node of the mesh does so at a time; the Raft store puts epochs in order."""
 
     def __init__(self, settings: EpochPlannerSettings) -> None:
         self._settings = settings

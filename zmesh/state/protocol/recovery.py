@@ -1,4 +1,4 @@
-"""The rules for recovering the strong store from one replica, after most voters are lost (docs/spec/12, "Recovery").
+"""The rules for recovering the Raft store from one replica, after most voters are lost (docs/spec/12, "Recovery").
 
 A recovery creates a new Raft group, because the lost voters may return, and must not disturb it. The new group's id
 names the original group and the time of the recovery. So any node can tell that it *supersedes* the groups before it.

@@ -1,4 +1,4 @@
-"""The strong store: a linearizable key-value store with transactions, leases and watches, like etcd.
+"""The Raft store: a linearizable key-value store with transactions, leases and watches, like etcd.
 
 Some machines of the mesh form a Raft group. Each *member* of the group is a replica of the store. The *voters* among
 them elect the leader, and a write is committed once a majority of them has it. Every node has a client, which sends its

@@ -1,4 +1,4 @@
-"""The mesh's policy for the strong store: what a node may do with keys, with locks, and with the group.
+"""The mesh's policy for the Raft store: what a node may do with keys, with locks, and with the group.
 
 The member that receives a request decides. A node also checks its own requests, so that its user gets the error at
 once.
@@ -53,7 +53,7 @@ PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored
 
 
 class StrongAccessCheck:
-    """Applies the mesh's policy to the strong store. Used on the event loop's thread.
+    """Applies the mesh's policy to the Raft store. Used on the event loop's thread.
 
     A request is translated into its *needs*, pairs of an act and a target, and the policy must grant all of them. Keys
     that begin with "~" belong to locks, jobs and zmesh itself, and need the rights for those.

@@ -1,4 +1,4 @@
-"""``AuthorizedStore``: applies the mesh's policy above a strong store that knows nothing of it, such as etcd."""
+"""``AuthorizedStore``: applies the mesh's policy above a Raft store that knows nothing of it, such as etcd."""
 
 from __future__ import annotations
 

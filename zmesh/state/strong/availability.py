@@ -1,4 +1,4 @@
-"""Whether the strong store can be used from this node and, if it cannot, which machines to start."""
+"""Whether the Raft store can be used from this node and, if it cannot, which machines to start."""
 
 from __future__ import annotations
 

@@ -599,6 +599,6 @@ class KeySpace:
         return ReadResult(tuple(map(self.item, found.kvs)), found.more)
 
     def item(self, item: EtcdKeyValue) -> KeyValue:
-        """Convert a key and its value to the form of the strong store. Version 0 means that the key was deleted."""
+        """Convert a key and its value to the form of the Raft store. Version 0 means that the key was deleted."""
         key = item.key.removeprefix(self._keys).decode(errors="replace")
         return KeyValue(key, item.value, item.create_revision, item.mod_revision, item.version, item.lease)

@@ -1,4 +1,4 @@
-"""A replica of the strong store: the Raft machine, the store that its log builds, and the answers to requests.
+"""A replica of the Raft store: the Raft machine, the store that its log builds, and the answers to requests.
 
 Each member of the Raft group runs a ``RaftReplica``. ``StrongServer`` answers clients on its behalf.
 ``PendingRequests`` has the commands and reads that wait for Raft, and ``WatchServer`` sends changes to watchers.

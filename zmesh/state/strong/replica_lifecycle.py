@@ -182,7 +182,7 @@ class ReplicaLifecycle:
 
     async def _open(self) -> ReplicaDisk:
         if self._file is None:
-            call = self._tasks.caller(self._loop, "journal of the strong store")
+            call = self._tasks.caller(self._loop, "journal of the Raft store")
             self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_damage)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage

@@ -1,4 +1,4 @@
-"""The mesh's own strong store on one node: the replica that it runs, if any, and its client."""
+"""The mesh's own Raft store on one node: the replica that it runs, if any, and its client."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ GIVE_UP_STEP_S: Final = 0.02
 HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that are stopped with it decline the vote
 ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
 ERASE_LATE_S: Final = 30.0  # then it is reported
-STRONG_STORE: Final = "strong store"  # the source of that incident
+STRONG_STORE: Final = "Raft store"  # the source of that incident
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves; the value is its incarnation
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 MAX_NODES_WATCHING_LEADER: Final = 16  # in a larger mesh, all members share the work of sending each change to watchers
@@ -104,7 +104,7 @@ class Announce(Protocol):
 
 
 class StrongService:
-    """This node's part in the strong store. Used on the event loop's thread.
+    """This node's part in the Raft store. Used on the event loop's thread.
 
     It routes messages between the channel, this node's ``client``, and its replica if it has one. As the leader, it
     also carries out the changes of members that the ``VoterPlanner`` proposes.
@@ -501,7 +501,7 @@ class StrongService:
 
     @property
     def part(self) -> StrongPart:
-        """This node's role in the strong store when it starts."""
+        """This node's role in the Raft store when it starts."""
         can_found = self._settings.founder is not None and self._settings.storage is not None
         return StrongPart.FOUNDER if can_found else StrongPart.NONE
 

@@ -118,7 +118,7 @@ class StrongStore(ABC):
     @property
     @abstractmethod
     def exists(self) -> bool:
-        """Whether the mesh has a strong store. If there is none, the first call of another method creates it."""
+        """Whether the mesh has a Raft store. If there is none, the first call of another method creates it."""
 
     @abstractmethod
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:

@@ -1,4 +1,4 @@
-"""The strong store's file: term and vote, Raft's log, a snapshot and large values (docs/design/11-state-files.md).
+"""The Raft store's file: term and vote, Raft's log, a snapshot and large values (docs/design/11-state-files.md).
 
 Other nodes rely on everything in this file: on a vote, or on an entry that counted for a majority. So if any part is
 damaged, the whole file is marked as damaged. The node then serves and stores nothing, and does not vote until the

@@ -1,4 +1,4 @@
-"""Which nodes hold the strong store, and which of them vote (docs/design/10-shared-state.md)."""
+"""Which nodes hold the Raft store, and which of them vote (docs/design/10-shared-state.md)."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``replicator``: drives anti-entropy: messages, connections and effects
 - ``committer``: group commit of all shards to the disk
 - ``shard_map``: which nodes store each shard, as this node knows it
-- ``placement_epochs``: agreement on that placement, through the strong store
+- ``placement_epochs``: agreement on that placement, through the Raft store
 - ``recovery``: what a node does if its disk is empty, damaged or rolled back
 - ``rollback_detection``: the records from which it notices that
 - ``access_check``: the mesh's policy for calls and messages

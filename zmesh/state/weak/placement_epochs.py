@@ -1,4 +1,4 @@
-"""Placement epochs: the nodes that hold the shards, on which all nodes agree in the strong store.
+"""Placement epochs: the nodes that hold the shards, on which all nodes agree in the Raft store.
 
 ``state/protocol/placement.py`` plans them. Beside the epoch, the store has three keys for each replica: the last epoch
 in which it had all its shards, whether it is leaving, and the serial of its disk (``rollback_detection.py``).
@@ -59,7 +59,7 @@ _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 
 
 class EpochFollower:
-    """Follows the placement epochs in the strong store. One node at a time also plans and writes them.
+    """Follows the placement epochs in the Raft store. One node at a time also plans and writes them.
 
     Before the first epoch, a node places shards on the nodes that it sees (epoch 0). That is good enough for values
     that converge. It is not for quorums, since each side of a partition would have a quorum of its own. So the first
@@ -132,7 +132,7 @@ class EpochFollower:
                     await self._was_read.wait()
 
     async def create_store(self, timeout_s: float) -> None:
-        """Create the strong store if the first epoch needs that. Raises ``MinorityPartition``."""
+        """Create the Raft store if the first epoch needs that. Raises ``MinorityPartition``."""
         if self._epoch is None and not (self._strong.exists or self._strong.absence):
             await self._strong.read((), timeout_s)
 
@@ -144,7 +144,7 @@ class EpochFollower:
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
             if self._access_check.may_replicate(self._own):
                 await self.write(None, Epoch(1, candidates), timeout_s)
-            # this read creates the strong store, and a node that may hold shards then writes the epoch: see ``_plan``
+            # this read creates the Raft store, and a node that may hold shards then writes the epoch: see ``_plan``
             else:
                 await self._strong.read((Get(EPOCH_KEY),), timeout_s)
             try:
@@ -200,7 +200,7 @@ class EpochFollower:
             self._announce_ready(self._epoch)
 
     def _announce_ready(self, epoch: Epoch) -> None:
-        """Announce in the strong store that this node has all shards that it should hold."""
+        """Announce in the Raft store that this node has all shards that it should hold."""
         if any(candidate.node == self._own for candidate in epoch.nodes):
             self._tasks.spawn(self._write_ready(epoch.number))
 
@@ -224,7 +224,7 @@ class EpochFollower:
         return (Put(f"{SERIAL_PREFIX}{self._own}", b"%d" % serial),) if serial else ()
 
     async def _publish_serial(self, timeout_s: float) -> None:
-        """Write a new serial to the strong store, so that an older disk is noticed. After a failure it stays due."""
+        """Write a new serial to the Raft store, so that an older disk is noticed. After a failure it stays due."""
         if not self._access_check.may_replicate(self._own):
             return
         self._disk_has_changed.clear()
@@ -347,7 +347,7 @@ class EpochFollower:
             await self._publish_serial(FINAL_SERIAL_S)
 
     async def hand_over_to_last(self, least_wait_s: float) -> None:
-        """Hand the shards over even to a single node. Call this only if the strong store continues without this one.
+        """Hand the shards over even to a single node. Call this only if the Raft store continues without this one.
 
         If the store stays with this node, the other one is a visitor, such as a script, and QUORUM must not depend on
         its return.

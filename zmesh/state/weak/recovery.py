@@ -40,7 +40,7 @@ class RollbackRecovery:
         self.incomplete = IncompleteShards(own)
         self.unverified: dict[int, bool] = {}  # shards not used since the start: whether another copy was merged
         self._own_counters: dict[int, int] = {}  # of the disk's replica id, in shards written under the fresh one
-        self._is_behind = False  # according to the serial in the strong store, until all shards have caught up
+        self._is_behind = False  # according to the serial in the Raft store, until all shards have caught up
         self._has_reported = False
 
     def open(self, disk: ShardsDisk) -> None:
@@ -78,7 +78,7 @@ class RollbackRecovery:
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
     def check_serial(self, witnessed: int) -> None:
-        """Compare the disk's serial with the one in the strong store. Call this once, before the first epoch."""
+        """Compare the disk's serial with the one in the Raft store. Call this once, before the first epoch."""
         if self._history.is_behind(witnessed):
             self._is_behind = True
             self.incomplete.add(range(SHARDS))
@@ -96,7 +96,7 @@ class RollbackRecovery:
     def is_catching_up(self) -> bool:
         """Whether copies lack writes that this node has acknowledged, and that other nodes may still have.
 
-        A copy that was restored together with the strong store does not count: it is all that is left of its mesh.
+        A copy that was restored together with the Raft store does not count: it is all that is left of its mesh.
         """
         return self._is_behind or any(self._disk.incomplete.get(number) != RESTORED for number in self.incomplete)
 

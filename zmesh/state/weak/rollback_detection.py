@@ -39,7 +39,7 @@ class MarkerDisk(Protocol):
 class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     """A few bytes in the weak store's file about the file itself."""
 
-    serial: int = 0  # grows with the contents; the strong store has the same or an earlier one
+    serial: int = 0  # grows with the contents; the Raft store has the same or an earlier one
     partners: tuple[
         tuple[PlacementCandidate, int], ...
     ] = ()  # each with the starts of this node since it was last seen
@@ -49,7 +49,7 @@ class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
 class DiskHistory:
     """Reads and updates the ``DiskMarker``.
 
-    Its serial is also written to the strong store, so a disk with a lower one was rolled back. Its partners are the
+    Its serial is also written to the Raft store, so a disk with a lower one was rolled back. Its partners are the
     nodes that may know dots of this node.
     """
 
@@ -65,7 +65,7 @@ class DiskHistory:
         self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
         aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
         self._marker = replace(marker, partners=aged)
-        self._witnessed = 0  # the serial that the strong store had at the start
+        self._witnessed = 0  # the serial that the Raft store had at the start
         self._is_fresh_paid = False
         if marker.partners:
             self._store()
@@ -76,12 +76,12 @@ class DiskHistory:
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
     def is_behind(self, witnessed: int) -> bool:
-        """Whether the disk is older than the one whose serial the strong store has."""
+        """Whether the disk is older than the one whose serial the Raft store has."""
         self._witnessed = witnessed
         return witnessed > self._marker.serial
 
     async def next_serial(self) -> int:
-        """Store a new serial for the strong store, or return 0 if the disk fails. The disk must be up to date."""
+        """Store a new serial for the Raft store, or return 0 if the disk fails. The disk must be up to date."""
         serial = max(self._marker.serial, self._witnessed) + 1
         self._marker = replace(self._marker, serial=serial)
         stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

@@ -14,12 +14,12 @@ import zmesh
 from tests.messaging.durable.real.test_durable import Child, Handler, noted
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from zmesh.base.sqlite.journal import Journal
-from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.durable.spans import InboxUpdates
 from zmesh.messaging.durable.tables import MESSAGES_FILE, InboxTable
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.testing import inspect_node
 
 HOUR_MS = 3_600_000
@@ -43,7 +43,7 @@ def journal_of(home: Path, node_id: str) -> Path:
 
 def shift_clocks(monkeypatch: pytest.MonkeyPatch, by_ms: int) -> None:
     """The wall clock that durable messages go by is another from now on."""
-    monkeypatch.setattr(NodeContext, "wall_ms", lambda runtime: runtime.wall_ns() // 1_000_000 + by_ms)
+    monkeypatch.setattr(NodeRuntime, "wall_ms", lambda runtime: runtime.wall_ns() // 1_000_000 + by_ms)
 
 
 async def ended(mode: str, home: Path, by: zmesh.AgentNetwork, database: Path) -> None:

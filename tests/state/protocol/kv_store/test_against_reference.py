@@ -1,4 +1,4 @@
-"""The strong store under any log: as a dumb reference has it, and the same on every replica, however it came to be."""
+"""The Raft store under any log: as a dumb reference has it, and the same on every replica, however it came to be."""
 
 from __future__ import annotations
 

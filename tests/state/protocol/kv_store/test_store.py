@@ -1,4 +1,4 @@
-"""The strong store's rules one by one, and what happens without them."""
+"""The Raft store's rules one by one, and what happens without them."""
 
 from __future__ import annotations
 

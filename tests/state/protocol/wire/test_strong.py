@@ -1,4 +1,4 @@
-"""Commands, answers and snapshots of the strong store: the vectors of its page, and the limits."""
+"""Commands, answers and snapshots of the Raft store: the vectors of its page, and the limits."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """``JobFilter``: which jobs to list, retry or cancel.
 
-Attached clients import this module, so it must stay free of asyncio and of the strong store.
+Attached clients import this module, so it must stay free of asyncio and of the Raft store.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")  # 
 class JobIndex:
     """Answers queries about the jobs of one function by state, owner, time and id.
 
-    The strong store has no secondary indexes, since each would add writes to every job. Instead, the first query loads
+    The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query loads
     all statuses into memory and starts a watch that keeps them current. The copy is dropped when it has not been used
     for ``IDLE_S``. Statuses stay encoded: the first byte of each is the tag of its state.
     """

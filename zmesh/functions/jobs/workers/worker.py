@@ -55,7 +55,7 @@ class SharedByWorkers:
 
 
 class Worker:
-    """Takes the jobs of one function from the strong store, and runs each in an ``Execution``.
+    """Takes the jobs of one function from the Raft store, and runs each in an ``Execution``.
 
     A worker registers itself as a key under a lease, and claims the jobs that the function's dispatcher offers. It
     watches only the registrations: the dispatcher tells it when one of its jobs is cancelled, answered or taken. The

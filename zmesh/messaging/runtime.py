@@ -1,4 +1,4 @@
-"""``NodeContext``: the name, loop, clocks, limits, access rules, counters and losses that all message code shares."""
+"""``NodeRuntime``: the name, loop, clocks, limits, access rules, counters and losses that all message code shares."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ SDK: Final = "opentelemetry.sdk.trace"
 PROVIDER_S: Final = 10.0  # after the SDK's import; later, a provider is checked for only once per idle interval
 
 
-class NodeContext:
+class NodeRuntime:
     """The services that all messaging code of a node shares. Used on the loop's thread.
 
-    Components get one ``NodeContext``, by convention under the name ``runtime``, instead of a dozen arguments. It has
+    Components get one ``NodeRuntime`` instead of a dozen arguments. It has
     the node's identity, the event loop, clocks, timers, limits, the access policy, counters and the loss log. Because
     time and sockets come only from here, the same code runs on real sockets and in the simulator.
     """
@@ -136,7 +136,7 @@ class NodeContext:
         self.incidents.report(IncidentKind(violation.reason), source=node_id, reason=str(violation))
 
 
-def unsealed(runtime: NodeContext, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
+def unsealed(runtime: NodeRuntime, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
     """Open sealed payloads from a node, each of which must have its own signature. Raises ``Refused``."""
     if runtime.sealer is None:
         raise Refused("this node has no keys for end-to-end encryption")
