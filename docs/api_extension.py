@@ -1,7 +1,7 @@
 """A griffe extension that prepares the source for mkdocstrings, which renders ``docs/reference/api``.
 
-It documents each field by the comment above or beside it, shows defaults by value instead of by the name of a private
-constant, and hides what only zmesh itself uses.
+The extension hides every member and constructor whose docstring begins with "Internal.". It documents a field that has
+no docstring by the comment above or beside it, and shows defaults by value instead of by the name of a constant.
 """
 
 from __future__ import annotations
@@ -10,58 +10,17 @@ import enum
 import importlib
 import re
 import tokenize
-from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 import griffe
 
-# Classes that users do not instantiate: their constructors are not part of the API.
-NO_CONSTRUCTOR: Final = (
-    "AsyncRegistry BlockingJobs BlockingRegistry NamedRemote Remote RemoteStream "
-    "BlockingClient BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream Job Jobs "
-    "Agent Authority BlockingHandle BlockingService BroadcastSigner Clock Coordination CoroutineProcess Disk DiskFile "
-    "Document Election Host Identity IdentityLock JoinRequest KeyedAgents LineBox Listener Lock NamedListener Place "
-    "Registry Rulings Shared Singleton State StatementSigner StoppableHandle Stream StrongValue Transaction "
-    "WebAuthority"
-)
-# Members without an underscore that other modules of zmesh use, and users do not.
-INTERNAL: Final[Mapping[str, str]] = {
-    "Agent": "queues plain_route forget_routes forget_route",
-    "Authority": "inventory_records",
-    "Coordination": "rest leave renumbered resume unfinished",
-    "CoroutineProcess": "loop bury next_deadline",
-    "DeadLetter": "message",
-    "Disk": "fail_sometimes make_room sync",
-    "DiskFile": "inode",
-    "Host": "armed arm hold finish_input count_spin inbox run links number chance sent sent_bytes received streams "
-    "is_open has_power busy_s cost_s program newer changed_at start_again identity address name incarnation",
-    "NamedCall": "send throw close",
-    "InvalidArguments": "is_of_call",
-    "NetworkConfig": "found_elsewhere",
-    "Process": "bury",
-    "Singleton": "begin pause known is_offered nodes_changed",
-    "StoredDeadLetters": "inbox",
-    "KeyedAgents": "answer begin close leave_within nodes_changed owned rename rest",
-    "MachineProcess": "bury next_deadline",
-    "Registry": "table names records_up address_of home_of incarnation_of is_alive check_alive capable "
-    "is_offered queues_of members is_there distance_to forget_agents forget close "
-    "has_met_nobody certificate_of agents_of",
-    "Retention": "new_records",
-    "Rulings": "policy digest data objection evidence_against signed ruling_on next_number merge store note_members "
-    "history read_policy role_changes",
-    "Simulation": "injector",
-    "Statistics": "frozen",
-    "StoredNode": "identity",
-    "Stream": "is_lasting drop",
-    "Transaction": "commit is_current",
-    "World": "queue next_order trace graveyard",
-}
+INTERNAL: Final = "Internal."
 
 
 class PublicApi(griffe.Extension):
-    """See the module's docstring."""
+    """Adjusts each object while griffe loads the source."""
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Document a field, and show its default."""
@@ -79,11 +38,9 @@ class PublicApi(griffe.Extension):
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
         """Hide internal members."""
-        hidden = INTERNAL.get(cls.name, "").split()
-        if cls.name in NO_CONSTRUCTOR.split():
-            hidden.append("__init__")
-        for name in hidden:
-            cls.members.pop(name, None)
+        for name, member in list(cls.members.items()):
+            if member.docstring is not None and member.docstring.value.startswith(INTERNAL):
+                del cls.members[name]
 
     def on_attribute(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Drop labels that say nothing to a user."""
@@ -113,7 +70,8 @@ def _comment_of(attribute: griffe.Attribute) -> str:
         line -= 1
     beside = [comments[at][0] for at in range(attribute.lineno, attribute.endlineno + 1) if at in comments]
     is_heading = bool(above) and (above[-1].endswith(":") or (bool(beside) and not above[-1].endswith(".")))
-    if is_heading:  # of several fields
+    # A heading describes several fields.
+    if is_heading:
         above = []
     text = re.sub(r"(type: ignore|noqa)\S*( -- .*|$)", "", " ".join([*above, *beside])).strip()
     return text[:1].upper() + text[1:] if re.match(r"[a-z]+\b(?![_.(])", text) else text

@@ -121,7 +121,8 @@ class InvalidArguments(UsageError):
 
     def __init__(self, *args: object, is_of_call: bool = False) -> None:
         super().__init__(*args)
-        self.is_of_call = is_of_call  # a call has raised it: a handler that lets it escape has failed itself
+        self.is_of_call = is_of_call
+        """Internal. Whether a nested call raised the error. A handler that lets such an error escape has failed."""
 
     @property
     def path(self) -> str:

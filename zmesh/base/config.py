@@ -141,9 +141,8 @@ class NetworkConfig:
     hang_timeout_s: float = _unless_set(25.0)
     store_limit_bytes: int | None = _unless_set(None)
     """The size at which the store refuses new work; the same on all nodes. None: 2 GiB, or 90% of etcd's quota."""
-    # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
-    # port.
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
+    """Internal. The fields set by a variable or file. Several nodes may read these, so they fix no name or port."""
 
     def __post_init__(self) -> None:
         left_out = [each.name for each in fields(self) if isinstance(getattr(self, each.name), _Default)]

@@ -78,6 +78,7 @@ class BlockingClient:
     """
 
     def __init__(self, config: NetworkConfig | None = None) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._pool = ConnectionPool()
         self._config = checked_config(config, "connect")
         self._attachment: Attachment | None = None  # from the first call on, which reads the variables

@@ -26,6 +26,7 @@ class BlockingJobs:
     """
 
     def __init__(self, client: SessionSource) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._client = client
 
     @property

@@ -218,6 +218,7 @@ class BlockingJob(Generic[R]):
     """
 
     def __init__(self, remote: BaseBlockingRemote, job_id: str, is_new: bool = False) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.function = check_durable_name(remote.name)
         """The name of the job's function."""
         self.id = checked_id(job_id)

@@ -113,7 +113,7 @@ class Coordination(Locks):
         partitions: Partitions,
         may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
-        """``dead_after_s`` is that of ``Timings``, and ``may_be_busy`` that of the control plane."""
+        """Internal. ``dead_after_s`` is that of ``Timings``, and ``may_be_busy`` that of the control plane."""
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
@@ -330,7 +330,7 @@ class Coordination(Locks):
             )
 
     def renumbered(self) -> None:
-        """Offer keyed agents under the node's new incarnation: with the old one, this process counts as gone."""
+        """Internal. Offer keyed agents under the node's new incarnation, because the old one counts as gone."""
         for keyed in self._keyed.values():
             keyed.rename(self._processes.own())
 
@@ -356,7 +356,7 @@ class Coordination(Locks):
     # -- maintenance ---------------------------------------------------------------------------------------------------
 
     async def rest(self) -> None:
-        """Hand all work over to other nodes. Returns when it has ended on this node."""
+        """Internal. Hand all work over to other nodes. Returns when it has ended on this node."""
         self._is_draining = True
         for work in self._drainables:
             work.drain()
@@ -366,14 +366,14 @@ class Coordination(Locks):
 
     @property
     def unfinished(self) -> int:
-        """The number of running singletons and jobs, and of slots of keyed agents, on this node."""
+        """Internal. The number of running singletons and jobs, and of slots of keyed agents, on this node."""
         singletons = self._singletons.values()
         keyed = self._keyed.values()
         jobs = sum(each.unfinished for each in self._drainables)
         return jobs + sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
 
     async def leave(self, timeout_s: float) -> None:
-        """Hand all work over before the node leaves. Do not wait longer than ``timeout_s`` for work to end."""
+        """Internal. Hand all work over before the node leaves, and wait at most ``timeout_s`` for the work to end."""
         self._has_left = True
         for keyed in self._keyed.values():
             keyed.leave_within(timeout_s)
@@ -390,7 +390,7 @@ class Coordination(Locks):
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
     def resume(self) -> None:
-        """Offer all work again."""
+        """Internal. Offer all work again."""
         self._is_draining = False
         for work in self._drainables:
             work.resume()

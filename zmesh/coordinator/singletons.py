@@ -252,13 +252,16 @@ class Singleton:
         incidents: IncidentLog,
         node_tasks: Tasks,
     ) -> None:
-        """``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead.
+        """Internal.
+
+        ``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead.
 
         The node ends ``node_tasks`` when it leaves. Raises ``UsageError``.
         """
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
-        self.is_offered = True  # until it is stopped
+        self.is_offered = True
+        """Internal. True until the singleton is stopped."""
         self._work = duty
         self._store = store
         self._own = own
@@ -291,7 +294,7 @@ class Singleton:
         await self.pause()
 
     async def pause(self) -> None:
-        """Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
+        """Internal. Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
         tasks = [task for task in (self._task, self._clearing) if task is not None]
         self._task = None
         self._clearing = None
@@ -312,7 +315,7 @@ class Singleton:
             await retry_until_available(self._work.settle, ANSWER_S, backoff=STEADY_BACKOFF)
 
     def begin(self) -> None:
-        """Offer the work, unless it is offered already or was stopped."""
+        """Internal. Offer the work, unless it is offered already or was stopped."""
         if self._task is None and self.is_offered:
             if self._settling is not None:
                 self._settling.cancel()
@@ -328,7 +331,7 @@ class Singleton:
             self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
 
     async def known(self) -> None:
-        """Wait until this node is in the queue, or the Raft store could not be reached.
+        """Internal. Wait until this node is in the queue, or the Raft store could not be reached.
 
         Raises ``Refused``.
         """
@@ -374,7 +377,7 @@ class Singleton:
                 await self._back_off(failure)
 
     def nodes_changed(self) -> None:
-        """Remove dead nodes from the queue, because nodes have died, restarted or returned."""
+        """Internal. Remove dead nodes from the queue, because nodes have died, restarted or returned."""
         self._is_to_clear = True
         if self._task is not None and not self.is_running and (self._clearing is None or self._clearing.done()):
             self._clearing = self._tasks.spawn(self._clear(), f"queue for {self.name}")

@@ -80,6 +80,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
     """The implementation of all remotes."""
 
     def __init__(self, backend: CallBackend) -> None:
+        """Internal. Only zmesh creates these objects."""
         super().__init__(backend.callee, is_async=not backend.callee.is_stream)
         self.name = backend.callee.name
         """The name of the function."""
@@ -256,15 +257,15 @@ class NamedCall(Coroutine[Any, Any, Any]):
         return self._remote._items(self._args, self._kwargs)
 
     def send(self, value: Any, /) -> Any:
-        """For asyncio, as for any coroutine."""
+        """Internal. For asyncio, as for any coroutine."""
         return self._begun().send(value)
 
     def throw(self, *error: Any) -> Any:
-        """For asyncio, as for any coroutine."""
+        """Internal. For asyncio, as for any coroutine."""
         return self._begun().throw(*error)
 
     def close(self) -> None:
-        """For asyncio, as for any coroutine."""
+        """Internal. For asyncio, as for any coroutine."""
         self._begun().close()
 
 

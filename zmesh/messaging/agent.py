@@ -126,12 +126,14 @@ class Agent:
         *,
         is_lasting: bool = True,
     ) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.agent_id = mailbox.agent_id  # 0 to 2**64 - 1
         self.is_lasting = is_lasting  # the program has chosen its id, so the agent has the same id after a restart
         self._capabilities = capabilities
         self._metadata = Metadata(metadata, self._change)
         self._weight = weight
-        self.queues: dict[str, str] = {}  # by group: the queue that the agent is a member of
+        self.queues: dict[str, str] = {}
+        """Internal. The name of the agent's queue group in each group."""
         self._manager = messenger
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
@@ -523,17 +525,17 @@ class Agent:
             await self._manager.unregister(self.agent_id)
 
     def plain_route(self, to: int) -> Route | None:
-        """The cached route of messages without a trace to agent ``to``; None if there is none."""
+        """Internal. The cached route of messages without a trace to agent ``to``; None if there is none."""
         route = self._by_agent.get(to)
         return route if route is not None and route.outbox.closed is None else None
 
     def forget_routes(self) -> None:
-        """Discard all cached routes. The node calls this when the mesh has changed."""
+        """Internal. Discard all cached routes. The node calls this when the mesh has changed."""
         self._routes.clear()
         self._requester.routes.clear()
 
     def forget_route(self, to: int) -> None:
-        """Discard the cached route of sends to agent ``to``, and those of all capabilities."""
+        """Internal. Discard the cached route of sends to agent ``to``, and those of all capabilities."""
         self._routes.forget(to)
 
     def __repr__(self) -> str:

@@ -46,12 +46,15 @@ class Registry:
         connection_to: Callable[[str], str] = lambda fingerprint: "",
         why_not_dialled: Callable[[], str] = lambda: "",
     ) -> None:
-        """``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
+        """Internal.
+
+        ``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
 
         ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer cannot dial this
         node.
         """
         self.table = MeshMemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
+        """Internal."""
 
     # -- listing, watching and waiting ---------------------------------------------------------------------------------
 
@@ -161,7 +164,7 @@ class Registry:
 
     @property
     def has_met_nobody(self) -> bool:
-        """Whether this node knows no other, not even one that is gone."""
+        """Internal. Whether this node knows no other, not even one that is gone."""
         return self.table.has_met_nobody
 
     @property
@@ -170,43 +173,43 @@ class Registry:
         return not any(map(self.address_of, self.table.nodes))
 
     def names(self) -> list[str]:
-        """The names of all nodes, this one included, in the order in which they were first seen."""
+        """Internal. The names of all nodes, this one included, in the order in which they were first seen."""
         return list(self.table.nodes)
 
     def records_up(self) -> list[NodeRecord]:
-        """The records of all nodes that are up, this one included."""
+        """Internal. The records of all nodes that are up, this one included."""
         return self.table.records_up()
 
     def address_of(self, node_id: str) -> str:
-        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
+        """Internal. The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
         return self.table.address_of(node_id)
 
     def certificate_of(self, node_id: str) -> bytes | None:
-        """The certificate that a node presents; None if the node is not known."""
+        """Internal. The certificate that a node presents; None if the node is not known."""
         node = self.table.nodes.get(node_id)
         return node.record.certificate if node is not None else None
 
     def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
-        """The agents of a node, by id."""
+        """Internal. The agents of a node, by id."""
         node = self.table.nodes.get(node_id)
         return node.agents if node is not None else {}
 
     def incarnation_of(self, node_id: str) -> int:
-        """The current incarnation of a node; 0 if there has been none."""
+        """Internal. The current incarnation of a node; 0 if there has been none."""
         node = self.table.nodes.get(node_id)
         return node.record.incarnation if node is not None else 0
 
     def is_alive(self, node_id: str) -> bool:
-        """Whether the node was not declared dead, or has been heard from since."""
+        """Internal. Whether the node was not declared dead, or has been heard from since."""
         return self.table.nodes[node_id].status is not NodeStatus.DISCONNECTED
 
     def check_alive(self, node_id: str) -> None:
-        """Raises ``PeerLost`` if the node is not alive."""
+        """Internal. Raises ``PeerLost`` if the node is not alive."""
         if not self.is_alive(node_id):
             raise PeerLost(f"node {node_id} stopped responding and is presumed dead: try again when it is back")
 
     def distance_to(self, node_id: str) -> int:
-        """How far a node is: 0 this one, 1 on this machine, 2 in this zone, 3 elsewhere."""
+        """Internal. How far a node is: 0 this one, 1 on this machine, 2 in this zone, 3 elsewhere."""
         other = self.table.nodes[node_id]
         own = self.table.own
         if own is None or other is own:
@@ -218,7 +221,7 @@ class Registry:
     # -- where messages go ---------------------------------------------------------------------------------------------
 
     def home_of(self, agent_id: int) -> str | None:
-        """The node that messages for an agent go to.
+        """Internal. The node that messages for an agent go to.
 
         An id belongs to the node that registered it first, until that node gives it up or is gone. A silent node keeps
         its ids. Otherwise an attacker could delay its heartbeats, and take over its messages.
@@ -227,7 +230,7 @@ class Registry:
         return next(filter(self.table.is_present, homes), homes[0] if homes else None)
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
-        """The active agents with a capability: ids, nodes, weights, by id. Raises ``UnknownAgent``."""
+        """Internal. The active agents with a capability: ids, nodes, weights, by id. Raises ``UnknownAgent``."""
         try:
             found = self.table.index.capable(capability, self._why_idle)
         except UnknownAgent as error:
@@ -237,19 +240,19 @@ class Registry:
         return [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
-        """Whether any agent has this capability, or is in this queue (group, name)."""
+        """Internal. Whether any agent has this capability, or is in this queue (group, name)."""
         return self.table.index.is_offered(name)
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
-        """The queues, as (group or pattern, name), that take what is published to a group."""
+        """Internal. The queues, as (group or pattern, name), that take what is published to a group."""
         return self.table.index.queues_of(group)
 
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
-        """The members of a queue that take work, or all if none does: ids, nodes, weights, by id."""
+        """Internal. The members of a queue that take work, or all if none does: ids, nodes, weights, by id."""
         return self.table.index.members(queue, self._why_idle)
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
-        """Whether that incarnation of a node has the agent."""
+        """Internal. Whether that incarnation of a node has the agent."""
         return node_id in self.table.index.homes_of(agent_id) and self.incarnation_of(node_id) == incarnation
 
     def _why_idle(self, node_id: str) -> str:
@@ -258,15 +261,15 @@ class Registry:
     # -- removal -------------------------------------------------------------------------------------------------------
 
     def forget_agents(self, node_id: str) -> None:
-        """Remove the agents of a node until it returns, because messages for it are no longer held."""
+        """Internal. Remove the agents of a node until it returns, because messages for it are no longer held."""
         self.table.forget_agents(node_id)
 
     def forget(self, node_id: str) -> None:
-        """Remove a node that has been gone for a long time."""
+        """Internal. Remove a node that has been gone for a long time."""
         self.table.forget(node_id)
 
     def close(self) -> None:
-        """End the watchers, and fail the calls that wait."""
+        """Internal. End the watchers, and fail the calls that wait."""
         self.table.close()
 
 

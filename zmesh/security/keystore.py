@@ -693,6 +693,7 @@ class IdentityLock:
     def __init__(
         self, identity: Identity, incarnation: int = 0, directory: Path | None = None, lock: FileLock | None = None
     ) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.identity = identity  # the owner may replace it by a renewed one
         self.incarnation = incarnation  # greater than those of all earlier starts of this node
         self._directory = directory
@@ -802,7 +803,7 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
     certificate: bytes  # its certificate chain, encoded
 
     def identity(self, mesh: MeshFile) -> Identity:
-        """The node's identity in this mesh."""
+        """Internal. The node's identity in this mesh."""
         return Identity(
             node_id=self.name,
             mesh=mesh.name,

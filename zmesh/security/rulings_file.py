@@ -148,14 +148,16 @@ class Rulings:
     """
 
     def __init__(self, mesh_id: str, authority_public: bytes, path: Path | None = None) -> None:
-        """Reads the file. Raises ``KeystoreError``."""
+        """Internal. Reads the file. Raises ``KeystoreError``."""
         self._mesh_id = mesh_id
         self._authority_public = authority_public
         self._path = path
         self._lock = threading.Lock()
         self._book = RulingBook()
         self.policy: SignedPolicy | None = None
+        """Internal."""
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
+        """Internal."""
         self._members: dict[str, bytes] = {}  # by machine: the certificate that was recorded last
         self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
@@ -171,7 +173,7 @@ class Rulings:
 
     @property
     def digest(self) -> int:
-        """A digest of the rulings and the policy. It is equal on nodes that have the same ones, and never 0."""
+        """Internal. A digest of the rulings and the policy, by which nodes compare their copies. It is never 0."""
         policy = self.policy
         if policy is None:
             return self._book.digest
@@ -184,7 +186,7 @@ class Rulings:
         return self._mesh_id, self._authority_public
 
     def role_changes(self) -> RoleChanges:
-        """The roles that the authority has changed since it certified them."""
+        """Internal. The roles that the authority has changed since it certified them."""
         given = {}
         without_share = set()
         with self._lock:
@@ -204,13 +206,13 @@ class Rulings:
             return self._book.in_force(Amendment.withdrawing(label).subject) is not None
 
     def data(self) -> tuple[bytes, ...]:
-        """All rulings and the policy, encoded to be sent."""
+        """Internal. All rulings and the policy, encoded to be sent."""
         with self._lock:
             rulings = tuple(signed.data for signed in self._book)
             return rulings if self.policy is None else (*rulings, self.policy.data)
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
-        """See ``RulingBook.objection``. The chain of a forgotten machine is refused too."""
+        """Internal. See ``RulingBook.objection``. The chain of a forgotten machine is refused too."""
         if not len(self._book):
             return None
         with self._lock:
@@ -236,7 +238,7 @@ class Rulings:
         return False
 
     def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
-        """The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
+        """Internal. The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
         try:
             chain = prove(certificate, self._mesh_id, self._authority_public)[2]
         except CertificateRefused:
@@ -253,24 +255,24 @@ class Rulings:
         return sorted(found, key=lambda ruling: (ruling.at_ms, ruling.subject))
 
     def signed(self) -> list[SignedRuling]:
-        """All rulings, with their signers."""
+        """Internal. All rulings, with their signers."""
         with self._lock:
             return list(self._book)
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
-        """See ``RulingBook.ruling_on``."""
+        """Internal. See ``RulingBook.ruling_on``."""
         with self._lock:
             return self._book.ruling_on(names)
 
     def next_number(self, keys: bytes) -> int:
-        """See ``RulingBook.next_number``."""
+        """Internal. See ``RulingBook.next_number``."""
         with self._lock:
             return self._book.next_number(keys)
 
     # -- changes -----------------------------------------------------------------------------------------------------
 
     def merge(self, rulings: Iterable[bytes], refused: Callable[[ProtocolViolation], None]) -> tuple[bytes, ...]:
-        """Add signed rulings. Returns those that are new; ``store`` writes them to the disk.
+        """Internal. Add signed rulings. Returns those that are new; ``store`` writes them to the disk.
 
         ``refused`` is called with the reason for each one that is invalid. After ``MAX_REFUSED`` of them, the rest is
         ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
@@ -310,7 +312,7 @@ class Rulings:
             return True
 
     def read_policy(self, data: bytes) -> SignedPolicy:
-        """Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
+        """Internal. Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
         return read_signed_policy(
             data, self._mesh_id, lambda certificate: signer_of(certificate, self._mesh_id, self._authority_public)
         )
@@ -346,7 +348,7 @@ class Rulings:
         return added
 
     def store(self) -> None:
-        """Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
+        """Internal. Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
         if self._path is None:
             return
         lock = FileLock(self._path.with_suffix(".lock"))
@@ -363,11 +365,7 @@ class Rulings:
     # -- known members -------------------------------------------------------------------------------------------------
 
     def note_members(self, certificates: Mapping[str, bytes]) -> None:
-        """Record that this machine is in contact with these members now, and so knows the rulings of the mesh.
-
-        The certificates of their machines are stored, so that a stolen machine can be revoked by name while it is off.
-        Those of ephemeral machines are only in the inventory, which forgets them. Raises ``KeystoreError``.
-        """
+        """Internal. Record that this machine is in contact with these members, and so knows the mesh's rulings."""
         if self._path is None:
             return
         machines = dict(machine_certificate(each) for each in certificates.items() if not is_ephemeral(each[1]))

@@ -66,6 +66,7 @@ class State(SharedState):
     """
 
     def __init__(self, local: LocalState, codec_for: CodecFactory) -> None:
+        """Internal. Only zmesh creates these objects."""
         super().__init__(local, codec_for)
         self._local = local
         self._store = local.weak

@@ -403,6 +403,7 @@ class Document:
     # Updates are stored as items of the weak store. Yjs merges them in any order, and ignores duplicates.
 
     def __init__(self, store: WeakStore, key: str) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.key = key  # the key's name
         self._store = store
         self._use = store.use_of(key)

@@ -223,6 +223,7 @@ class Disk:
     """
 
     def __init__(self, chance: random.Random, spend: Callable[[float], None]) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.conditions = DiskConditions()  # a ``DiskConditions``, to be replaced
         self._rng = chance
         self._spend = spend  # time of the process
@@ -306,18 +307,18 @@ class Disk:
     # -- for files -----------------------------------------------------------------------------------------------------
 
     def fail_sometimes(self, share: float, what: str) -> None:
-        """Raise ``OSError`` (EIO) with the probability ``share``."""
+        """Internal. Raise ``OSError`` (EIO) with the probability ``share``."""
         if share and self._rng.random() < share:
             raise OSError(errno.EIO, what)
 
     def make_room(self, more_bytes: int) -> None:
-        """Raise ``OSError`` (ENOSPC) if the disk is full."""
+        """Internal. Raise ``OSError`` (ENOSPC) if the disk is full."""
         capacity = self.conditions.capacity_bytes
         if capacity is not None and self.used_bytes + more_bytes > capacity:
             raise OSError(errno.ENOSPC, "no space left on the simulated disk")
 
     def sync(self, inode: _Inode) -> None:
-        """Sync a file. After an error its unsynced writes count as written, though they may not be, as on Linux."""
+        """Internal. Sync a file. As on Linux, unsynced writes count as written after an error, but may be lost."""
         try:
             self._begin_sync()
         except OSError:
@@ -369,9 +370,11 @@ class DiskFile:
     __slots__ = ("_disk", "inode", "name")
 
     def __init__(self, disk: Disk, name: str, inode: _Inode) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._disk = disk
         self.name = name  # its name in the directory
         self.inode = inode
+        """Internal."""
 
     def __len__(self) -> int:
         return len(self.inode.data)
@@ -436,6 +439,7 @@ class Clock:
     __slots__ = ("_last", "_origin", "_rate", "_since", "_wall_error_s")
 
     def __init__(self) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._rate = 1.0
         self._since = 0.0  # true time of the last change of rate
         self._origin = 0.0  # what the monotonic clock showed then

@@ -36,6 +36,7 @@ class Place:
     """What a program written with asyncio has of its host. Iterate over it for ``(sender, message)``."""
 
     def __init__(self, host: Host, inbox: asyncio.Queue[tuple[str, Any]], run: int, planes: SimulatedPlanes) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.planes = planes  # for networks of one's own making: ``AgentNetwork(config, place.planes)``
         self._network: AgentNetwork | None = None
         self._host = host
@@ -95,8 +96,10 @@ class CoroutineProcess(Process):
     """
 
     def __init__(self, host: Host, main: Main) -> None:
+        """Internal. Only zmesh creates these objects."""
         super().__init__(host)
         self.loop = VirtualLoop(lambda: host.now, self._failed)
+        """Internal."""
         self._main = main
         self._failures: list[tuple[str, BaseException | None]] = []
         self._inbox: asyncio.Queue[tuple[str, Any]] = asyncio.Queue()
@@ -132,7 +135,7 @@ class CoroutineProcess(Process):
         self._run()
 
     def next_deadline(self) -> float | None:
-        """The earlier of the loop's and the network's."""
+        """Internal. The earlier of the loop's and the network's."""
         first = self.loop.next_deadline()
         second = self._environment.next_deadline()
         if first is None:
@@ -148,7 +151,7 @@ class CoroutineProcess(Process):
         self.host.world.graveyard.append(self)
 
     def bury(self) -> None:
-        """Close the coroutines that are still suspended."""
+        """Internal. Close the coroutines that are still suspended."""
         bury(self.loop, self._remains)
         self._remains.clear()
 
@@ -233,6 +236,7 @@ class Simulation:
         self.seed = seed  # determines all randomness
         self.world = World(seed, conditions=conditions)  # for what this class does not offer
         self.injector = FaultInjector(self.world)
+        """Internal."""
         self.faults: tuple[Fault, ...] = ()  # that ``chaos`` has drawn
 
     def start(self, name: str, main: Main | None = None) -> Host:

@@ -107,12 +107,16 @@ class World:
         self.seed = seed  # determines all randomness
         self.now = 0.0  # true time, in seconds
         self.queue: list[Event] = []
+        """Internal."""
         self.next_order = itertools.count().__next__
+        """Internal."""
         self.hosts: dict[str, Host] = {}  # by name, in the order in which they were added
         self.network = Network(self, conditions)  # ``apply`` and ``lift`` rules, ``is_cut``
         self.trace = Trace()
+        """Internal."""
         self.events = 0  # how many there were
-        self.graveyard: list[Process] = []  # the dead, of which something is left that must not run on
+        self.graveyard: list[Process] = []
+        """Internal. Dead processes whose remaining code must not continue to run."""
         self._failure: SafetyViolation | None = None
         self._full_trace = full_trace
         self.observers: list[Checker] = []  # the checkers that get the observations of processes
@@ -344,31 +348,49 @@ class Host:
     )
 
     def __init__(self, world: World, number: int, name: str, program: Callable[[Host], Process]) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.world = world  # that it is in
         self.number = number
+        """Internal."""
         self.name = self.identity = self.address = name
+        """Internal."""
         self.clock = Clock()  # its clocks
         self.process: Process | None = None  # None while it is down
-        self.links: dict[str, SimulatedLink] = {}  # by address
-        self.streams: list[Stream] = []  # of the current process
+        self.links: dict[str, SimulatedLink] = {}
+        """Internal. The host's links, by address."""
+        self.streams: list[Stream] = []
+        """Internal. The streams of the current process."""
         self.chance = random_stream(world.seed, "network", name).random
-        self.is_open = False  # up, and takes inputs at once
-        self.incarnation = 0  # the last that ``new_incarnation`` gave
-        self.has_power = True  # so that its kernel answers for processes that are gone
-        self.cost_s = 0.0  # of computing, for every input: a slow node
-        self.busy_s = 0.0  # of this input so far: what is sent now leaves so much later
+        """Internal."""
+        self.is_open = False
+        """Internal. Whether the process is running, and accepts inputs immediately."""
+        self.incarnation = 0
+        """Internal. The last result of ``new_incarnation``."""
+        self.has_power = True
+        """Internal. While the host has power, its kernel answers for processes that are gone."""
+        self.cost_s = 0.0
+        """Internal. The CPU time that every input takes, which simulates a slow node."""
+        self.busy_s = 0.0
+        """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
         self.sent = self.sent_bytes = self.received = 0
+        """Internal."""
         self._disk: Disk | None = None  # made when it is used
-        self.program = program  # what the next start starts
-        self.newer: Callable[[Host], Process] | None = None  # the next version of it, for the fault `upgrade`
+        self.program = program
+        """Internal. The program that runs at the next start."""
+        self.newer: Callable[[Host], Process] | None = None
+        """Internal. The program's next version, for the fault ``upgrade``."""
         self.rulings: Any = None  # of the mesh's authority, that it has stored: see ``testing.authority``
         self.founded_group = b""  # the Raft store that it has begun; it stays, like the keys
         self.replica_lock: tuple[Host, int] | None = None  # the host and run that have locked its Raft replica
-        self.run = 0  # how many processes have been started here
-        self.armed = NEVER  # the deadline for which the earliest timer stands in the queue
-        self.inbox: deque[Waiting] | None = None  # inputs that wait, while the process is paused or busy
+        self.run = 0
+        """Internal. How many processes have been started on this host."""
+        self.armed = NEVER
+        """Internal. The deadline of the host's earliest timer in the event queue."""
+        self.inbox: deque[Waiting] | None = None
+        """Internal. The inputs that wait while the process is paused or busy."""
         self.is_paused = False  # whether its inputs wait
-        self.changed_at = -NEVER  # when it was last ended, started again, or resumed
+        self.changed_at = -NEVER
+        """Internal. When the process was last stopped, restarted or resumed."""
         self._timed_out_at = -NEVER
         self._spins = 0  # timeouts at that instant
 
@@ -456,7 +478,7 @@ class Host:
         return process
 
     def start_again(self) -> None:
-        """Start the program unless it runs."""
+        """Internal. Start the program unless it runs."""
         if self.process is None:
             self.start()
 
@@ -550,14 +572,14 @@ class Host:
     # -- for the world -------------------------------------------------------------------------------------------------
 
     def hold(self, action: Callable[..., None], first: Any, second: Any) -> None:
-        """Keep an input until the process runs again."""
+        """Internal. Keep an input until the process runs again."""
         if self.inbox is None or len(self.inbox) >= INBOX_LIMIT:
             self.world.network.lost += 1
         else:
             self.inbox.append((action, first, second))
 
     def arm(self) -> None:
-        """Schedule the process's next deadline."""
+        """Internal. Schedule the process's next deadline."""
         process = self.process
         if process is None:
             return
@@ -569,7 +591,7 @@ class Host:
             world.push(at if at > world.now else world.now, fire, self, deadline, self.run)
 
     def finish_input(self) -> None:
-        """If the input took time, let the next inputs wait for that long."""
+        """Internal. If the input took time, let the next inputs wait for that long."""
         if self.inbox is not None or self.process is None:
             return  # work_off sees to it
         busy_s = self.busy_s + self.cost_s
@@ -580,7 +602,7 @@ class Host:
             self.world.push_after(busy_s, work_off, self, self.inbox, None)
 
     def count_spin(self, now: float) -> None:
-        """Fail on a machine that is due again immediately, forever: it would stop the world's clock."""
+        """Internal. Fail on a machine that is due again immediately, forever: it would stop the world's clock."""
         if now != self._timed_out_at:
             self._timed_out_at = now
             self._spins = 0
@@ -626,7 +648,7 @@ class Process:
         """The process was killed or its host switched off. This is no input, and nothing may run after it."""
 
     def bury(self) -> None:
-        """Called when the world is closed, for processes that were put into its ``graveyard``."""
+        """Internal. Called when the world is closed, for processes that were put into its ``graveyard``."""
 
 
 @exported_from("zmesh.testing")
@@ -651,6 +673,7 @@ class MachineProcess(Process):
         super().__init__(host)
         self.machine = machine  # what it runs
         self.next_deadline = machine.next_deadline  # type: ignore[method-assign]  # bound once: asked after every input
+        """Internal."""
 
     def perform(self, effect: Any) -> None:
         """Carry out one effect. It is done when this returns."""
@@ -1085,11 +1108,14 @@ class Stream:
     def __init__(
         self, source: Host, address: str, opened: Callable[[float], None], *, is_lasting: bool = False
     ) -> None:
-        self.is_lasting = is_lasting  # a session above connections, which does not break while both processes live
+        """Internal. Only zmesh creates these objects."""
+        self.is_lasting = is_lasting
+        """Internal. Whether the stream is a session, which does not break while both processes live."""
         self.source = source  # the host that has opened it
         self.address = address  # of the other side
         self.is_open = False  # whether what is sent may arrive
-        self.drop = 0.0  # the share of messages lost while it is open, as in a full queue at its end
+        self.drop = 0.0
+        """Internal. The fraction of messages that the open stream loses, as a full receive queue would."""
         self._opened = opened
         self._run = source.run
         self._epoch = 0

@@ -23,6 +23,7 @@ class AsyncRegistry:
     """
 
     def __init__(self, sender: RequestSender) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._sender = sender
 
     async def _ask(self, op: Op, **arguments: object) -> bytes:
@@ -68,6 +69,7 @@ class BlockingRegistry:
     """``BlockingClient.registry``: the nodes and agents of the mesh, as the client's node knows them."""
 
     def __init__(self, sender: RequestSender) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._registry = AsyncRegistry(sender)
 
     def nodes(self, status: NodeStatus | None = None) -> list[NodeInfo]:

@@ -90,7 +90,7 @@ class KeyedAgents:
         has_ended: Callable[[str], bool],
         runtime: NodeRuntime,
     ) -> None:
-        """``process`` is this node's name and incarnation. Raises ``UsageError``.
+        """Internal. ``process`` is this node's name and incarnation. Raises ``UsageError``.
 
         A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
         """
@@ -108,6 +108,7 @@ class KeyedAgents:
         self._runner = None if factory is None else KeyedRunner(self._table, factory, store, runtime, idle_s)
         # the handler of the agent that ``begin`` gets
         self.answer: Callable[[AgentMessage], bytes | Coroutine[Any, Any, bytes]]
+        """Internal."""
         self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
         self._host: KeyedHost | None = None
         self._agent: Agent | None = None
@@ -335,7 +336,7 @@ class KeyedAgents:
         return None if host is None else host.entry.process.partition(" ")[0]
 
     async def begin(self, agent: Agent, *, is_resting: bool) -> None:
-        """Follow the table, and offer the agents. ``agent`` sends and receives their requests. Raises ``Refused``."""
+        """Internal. Follow the table and offer the agents, whose requests use ``agent``. Raises ``Refused``."""
         self._agent = agent
         self._store.on_absence.append(self._on_absence)
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -362,13 +363,13 @@ class KeyedAgents:
             self._host.reconcile()
 
     def rename(self, process: str) -> None:
-        """Continue as another process, since the node has a new incarnation."""
+        """Internal. Continue as another process, since the node has a new incarnation."""
         self._process = process
         if self._host is not None:
             self._host.rename(process)
 
     def nodes_changed(self) -> None:
-        """Check for hosts that have died, restarted or returned."""
+        """Internal. Check for hosts that have died, restarted or returned."""
         self._table.mark_gone()
         if self._host is not None:
             self._host.nodes_changed()
@@ -377,25 +378,25 @@ class KeyedAgents:
 
     @property
     def owned(self) -> int:
-        """The number of slots that this node has."""
+        """Internal. The number of slots that this node has."""
         own = self._agent.agent_id if self._agent is not None else 0
         return sum(slot.owner == own for slot in self._slots) if own else 0
 
     async def rest(self, *, is_on: bool = True) -> None:
-        """Hand all agents over to other nodes, and wait until that is done. With ``is_on=False``, take some again."""
+        """Internal. Hand all agents over to other nodes, and wait for that. ``is_on=False`` accepts agents again."""
         if self._host is not None:
             self._host.set_draining(is_on=is_on)
             while is_on and self._host.is_draining and self.owned:
                 await self._table.changed.wait()
 
     def leave_within(self, timeout_s: float) -> None:
-        """The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
+        """Internal. The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
         self._is_leaving = True
         if self._runner is not None:
             self._runner.end_within(timeout_s + LAST_STOP_S)
 
     async def close(self) -> None:
-        """End when the node leaves. The agents that are left stop while it has their slots, so they can still write."""
+        """Internal. Stop the remaining agents while the node still has their slots, so that they can still write."""
         if not self._is_closing:
             self._is_closing = True
             await finished(self._close())

@@ -99,6 +99,7 @@ class Job(Generic[R]):
         *,
         is_new: bool = False,
     ) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.function = check_durable_name(function)
         """The name of the job's function."""
         self.id = checked_id(job_id)
@@ -241,6 +242,7 @@ class Jobs:
     """
 
     def __init__(self, node: JobChanges, catalog: JobCatalog, ledger_of: JobBackendFactory) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._node = node
         self._catalog = catalog
         self._backend_of = ledger_of

@@ -292,6 +292,7 @@ class DeadLetter(NamedTuple):
 
     letter: int  # its number
     message: InboxEntry
+    """Internal."""
     error: str  # the handler's last error
     failed_ms: int  # when it became a dead letter, in ms since the epoch
 

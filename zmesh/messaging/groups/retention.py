@@ -39,7 +39,7 @@ class Retention(Struct, frozen=True, kw_only=True):
                 raise ConfigurationError(f"Retention: {name}={value!r} must be an integer from 1 to {maximum}")
 
     def new_records(self) -> RetainedStore:
-        """An empty store with these limits."""
+        """Internal. An empty store with these limits."""
         return RetainedStore(self.last, self.limit_bytes, self.max_keys)
 
 

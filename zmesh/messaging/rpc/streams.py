@@ -60,6 +60,7 @@ class Stream:
         resume: bool,
         ahead: int,
     ) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._requester = requester
         self._requests = requests = requester.requests
         self._runtime = requester.runtime

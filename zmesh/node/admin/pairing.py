@@ -122,6 +122,7 @@ class JoinRequest:
     """A request of another machine to join this mesh. That machine shows a code to its user."""
 
     def __init__(self, name: str, host: str) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.name = name  # the name that the machine gives itself, which is not verified
         self.host = host  # the address that the request comes from
         loop = asyncio.get_running_loop()

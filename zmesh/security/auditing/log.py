@@ -468,6 +468,7 @@ class LineBox:
     """Encrypts and decrypts lines, each by itself. Without a key, it leaves them unchanged."""
 
     def __init__(self, key: StorageKey | None) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._box = SecretBox(key.derive("audit")) if key is not None else None
 
     def seal(self, lines: Sequence[bytes]) -> Sequence[bytes]:

@@ -564,6 +564,7 @@ class Authority(HoldsSecrets):
     """
 
     def __init__(self, directory: Path, mesh: MeshFile, key: AuthorityFile | Share) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._mesh = mesh
         self._signing_seed = key.signing_seed
         self._store = AuthorityStore(directory)
@@ -634,7 +635,7 @@ class Authority(HoldsSecrets):
         return self._store.stamp()
 
     def inventory_records(self) -> InventoryRecords:
-        """The entries that this machine has stored in its inventory."""
+        """Internal. The entries that this machine has stored in its inventory."""
         return self._store.inventory.read()
 
     def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:

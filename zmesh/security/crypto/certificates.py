@@ -344,6 +344,7 @@ class StatementSigner:
     """
 
     def __init__(self, identity: Identity, verifier: Verifier, now_ms: Callable[[], int]) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._key = SigningKey(identity.signing_seed)
         self._verifier = verifier
         self._now_ms = now_ms
@@ -375,6 +376,7 @@ class BroadcastSigner:
     """Signs and checks broadcasts. ``now_ms`` is the clock by which certificates expire."""
 
     def __init__(self, identity: Identity, verifier: Verifier, now_ms: Callable[[], int]) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._key = SigningKey(identity.signing_seed)
         self._name = identity.node_id
         self._verifier = verifier

@@ -97,6 +97,7 @@ class WebAuthority(HoldsSecrets):
     """The mesh's authority for browsers. Its key is derived from the root CA key, so there is nothing to store."""
 
     def __init__(self, founding_seed: bytes, mesh_name: str, mesh_id: str) -> None:
+        """Internal. Only zmesh creates these objects."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
 

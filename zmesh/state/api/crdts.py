@@ -39,6 +39,7 @@ class Shared(Generic[T]):
     """The base class of all shared values. Two objects with the same key access the same value."""
 
     def __init__(self, store: CrdtBackend, key: str, codec: ValueCodec = UNTYPED) -> None:
+        """Internal. Only zmesh creates these objects."""
         self.key = key
         """The key's name."""
         self._backend = store

@@ -82,7 +82,7 @@ class Lock:
         queued: Callable[[], object] = lambda: None,
         trust_s: float = inf,
     ) -> None:
-        """``queued`` is called each time this object has entered the queue.
+        """Internal. ``queued`` is called each time this object has entered the queue.
 
         The holder relies on the lock for ``trust_s`` after each renewal, but never longer than its lease lasts.
         """

@@ -61,7 +61,7 @@ class StrongValue(Generic[B]):
         fence: Callable[[], Fence] | None = None,
         codec: ValueCodec = UNTYPED,
     ) -> None:
-        """``fence`` returns the fence for writes that are called without one."""
+        """Internal. ``fence`` returns the fence for writes that are called without one."""
         self.key = key
         """The key's name."""
         self._codec = codec
@@ -176,6 +176,7 @@ class Transaction:
     """
 
     def __init__(self, client: StrongBackend, timeout_s: float, codec_for: CodecFactory = lambda *_: UNTYPED) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._codec_for = codec_for
         self._backend = client
         self._timeout_s = timeout_s
@@ -210,7 +211,7 @@ class Transaction:
         self._written[check_state_key(key)] = None
 
     async def commit(self, fence: Fence | None = None) -> bool:
-        """Write everything if nothing that was read has changed. Returns whether it was written."""
+        """Internal. Write everything if nothing that was read has changed. Returns whether it was written."""
         changes = tuple(Delete(key) if value is None else Put(key, value) for key, value in self._written.items())
         done = await self._backend.commit(Txn(self._unchanged(), changes), self._timeout_s, _checked_fence(fence))
         if done.succeeded:
@@ -218,7 +219,7 @@ class Transaction:
         return done.succeeded
 
     async def is_current(self) -> bool:
-        """Whether nothing that was read has changed."""
+        """Internal. Whether nothing that was read has changed."""
         return (await self._backend.commit(Txn(self._unchanged(), ()), self._timeout_s, None)).succeeded
 
     def _unchanged(self) -> tuple[Compare, ...]:

@@ -703,6 +703,7 @@ class Election:
     """Elects one leader. The first candidate leads until it stops or is cut off, then the next one does."""
 
     def __init__(self, client: StrongStore, prefix: str) -> None:
+        """Internal. Only zmesh creates these objects."""
         self._client = client
         self._prefix = prefix
 
