@@ -165,8 +165,10 @@ class PeerLost(PeerError):
 class RequestTimeout(PeerError):
     """No answer came before the request's deadline. The handler may have run."""
 
-    agent_id: int | None = None  # the agent that had the request and did not answer, if there was one
-    waited_s: float | None = None  # how long that agent had, or else how long the request waited for a concurrency slot
+    agent_id: int | None = None
+    """The agent that received the request and did not answer, if there was one."""
+    waited_s: float | None = None
+    """How long the agent had the request. Without an agent, how long the request waited for a concurrency slot."""
 
 
 class MinorityPartition(PeerError):
@@ -175,8 +177,10 @@ class MinorityPartition(PeerError):
     A write may have been made. Keys with weaker levels still work (docs/reference/state.md).
     """
 
-    lacks_room: bool = False  # voters could not store this large write; each try hinders other strong calls
-    has_user_timeout: bool = False  # the call had an explicit ``timeout_s``, so a job does not wait and repeat it
+    lacks_room: bool = False
+    """Whether the voters had no room for this large write. Each retry delays other calls to the store."""
+    has_user_timeout: bool = False
+    """Whether the call had an explicit ``timeout_s``, in which case a job does not wait and repeat the call."""
 
 
 class LockLost(PeerError):
@@ -191,8 +195,10 @@ class ConcurrentWrites(PeerError):
 
     def __init__(self, key: str, states: tuple[Any, ...]) -> None:
         super().__init__(key, states)
-        self.key = key  # the key that has several values
-        self.states = states  # ``DistributedState``s, the latest last
+        self.key = key
+        """The key that has several values."""
+        self.states = states
+        """The concurrent values as ``DistributedState`` objects, the latest last."""
 
     def __str__(self) -> str:
         return (
@@ -224,11 +230,16 @@ class HandlerFailed(PeerError):
     ) -> None:
         where = f"the handler of agent {agent_id}" if agent_id is not None else "the handler"
         super().__init__(f"{where} raised {error_type}: {error_text}" if error_text else f"{where} raised {error_type}")
-        self.error_type = error_type  # the name of the exception's class
-        self.error_text = error_text  # its text, up to 4,096 characters
-        self.agent_id = agent_id  # the id of the handler's agent
-        self.is_expected = is_expected  # the function lists the error in ``raises``, so it counts against no agent
-        self.details = b""  # of an expected error: its classes and attributes, as docs/spec/14-functions.md says
+        self.error_type = error_type
+        """The name of the remote exception's class."""
+        self.error_text = error_text
+        """The remote exception's message, up to 4,096 characters."""
+        self.agent_id = agent_id
+        """The id of the agent whose handler failed."""
+        self.is_expected = is_expected
+        """Whether the function lists the exception in ``raises``, so that it is no failure of the worker."""
+        self.details = b""
+        """The encoded classes and attributes of an expected exception (docs/spec/14-functions.md)."""
 
     def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
         return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)
@@ -246,9 +257,12 @@ class MessageFailed(PeerError):
 
     def __init__(self, message_id: str, cause: str, error: str = "") -> None:
         super().__init__(message_id, cause, error)
-        self.message_id = message_id  # for ``AgentNetwork.why``
-        self.cause = str(cause)  # converts a member of ``LossCause`` to a plain string
-        self.error = error  # for example the error of the handler
+        self.message_id = message_id
+        """The message's id, which you can pass to ``AgentNetwork.why``."""
+        self.cause = str(cause)
+        """The value of a ``LossCause``, such as "expired"."""
+        self.error = error
+        """Details of the failure, such as the handler's exception."""
 
     def __str__(self) -> str:
         return f"message {self.message_id} failed: {self.cause}" + (f" ({self.error})" if self.error else "")
@@ -273,7 +287,8 @@ class ProtocolViolation(PeerError):
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
-        self.reason = reason  # such as ``malformed_frame``
+        self.reason = reason
+        """A fixed identifier such as ``malformed_frame``, which is also the name of a counter."""
 
 
 class InternalError(NetworkError):

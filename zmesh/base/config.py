@@ -72,16 +72,22 @@ class Timings(Struct, frozen=True):
     answers and further changes. That is for many nodes on few CPUs (docs/reference/networking.md).
     """
 
-    heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
-    suspect_after_s: float = 1.0  # after this much silence, a node is polled and its port is probed
-    dead_after_s: float = 2.0  # after this much silence, a node is declared dead, unless its port answers
-    forget_after_s: float = 600.0  # how long dead nodes stay listed as DISCONNECTED
-    resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
-    redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer
-    redial_interval_max_s: float = 30.0  # the maximum of the exponential backoff between attempts
-    # The minimum time that a node waits for an answer from a peer or server before it continues without. With 0, each
-    # wait has its own limit, mostly of 1 to 5 s.
+    heartbeat_interval_s: float = 0.25
+    """The interval between heartbeats, each of which is a 100-byte frame per peer."""
+    suspect_after_s: float = 1.0
+    """After this much silence, a node is polled and its port is probed."""
+    dead_after_s: float = 2.0
+    """After this much silence, a node is declared dead, unless its port answers."""
+    forget_after_s: float = 600.0
+    """How long dead nodes stay listed as DISCONNECTED."""
+    resume_window_s: float = 30.0
+    """How long a silent peer's session is kept. After that, messages for the peer are reported as lost."""
+    redial_interval_s: float = 2.0
+    """The initial delay between connection attempts to an address that does not answer."""
+    redial_interval_max_s: float = 30.0
+    """The maximum of the exponential backoff between connection attempts."""
     least_wait_s: float = 0.0
+    """The minimum timeout for an answer from a peer or server. With 0, each wait has its own, mostly 1 to 5 s."""
 
 
 @exported_from("zmesh")
@@ -94,51 +100,70 @@ class NetworkConfig:
     and numbers may be given as strings, and a list as one comma-separated string.
     """
 
-    mesh: str | None = _unless_set(None)  # the mesh's name in the home directory; None: last joined, or the only one
-    node_id: str | None = _unless_set(None)  # the node's name; None: the host's name, with a number if that is taken
-    home: Path = field(default=_unless_set(DEFAULT_HOME))  # the directory of keys and certificates
-    # "tcp://HOST:PORT", the first of up to ten ports. None: all interfaces, and the first free ports from 7650.
+    mesh: str | None = _unless_set(None)
+    """The mesh's name in the home directory. None selects the mesh that was joined last, or the only one."""
+    node_id: str | None = _unless_set(None)
+    """The node's name. None selects the host name, with a number appended if that name is taken."""
+    home: Path = field(default=_unless_set(DEFAULT_HOME))
+    """The directory for keys, certificates and data."""
     listen: str | None = _unless_set(None)
-    # Addresses to advertise to other nodes: "HOST", or "HOST:PORT" if that port is forwarded to the node's first one.
-    # By default, this machine's own addresses.
+    """The first of up to ten ports, as "tcp://HOST:PORT". None means all interfaces, and free ports from 7650."""
     advertise: tuple[str, ...] = _unless_set(())
-    bootstrap: tuple[str, ...] = _unless_set(())  # nodes to connect to: "tcp://HOST:PORT"
-    # Where nodes register and find each other: "consul://HOST", "etcd://HOST,HOST" or "dns://NAME". Several are
-    # allowed.
+    """Addresses to announce instead of the machine's own: "HOST", or a "HOST:PORT" forwarded to the first port."""
+    bootstrap: tuple[str, ...] = _unless_set(())
+    """The addresses of nodes to connect to, each as "tcp://HOST:PORT"."""
     discover: tuple[str, ...] = field(default=_unless_set(()), repr=False)
-    join: str | None = field(default=_unless_set(None), repr=False)  # a join string, which is a secret
-    mdns: bool = _unless_set(True)  # discover nodes on the local network with mDNS, and announce this one
-    unix_sockets: bool = _unless_set(True)  # for nodes of the same machine and user: no TCP and no encryption
-    # The transport between machines. False: ROUTER/DEALER with CURVE. True: TLS 1.3, with nodes that choose it too.
+    """Services through which nodes find each other: "consul://HOST", "etcd://HOST,HOST" or "dns://NAME"."""
+    join: str | None = field(default=_unless_set(None), repr=False)
+    """A secret join string from ``zmesh invite``, which admits this machine to a mesh."""
+    mdns: bool = _unless_set(True)
+    """Whether to discover nodes on the local network with mDNS, and to announce this node there."""
+    unix_sockets: bool = _unless_set(True)
+    """Whether nodes of the same machine and user communicate over unencrypted Unix sockets instead of TCP."""
     tls: bool = _unless_set(False)
-    zone: str = _unless_set("")  # availability zone or site: nodes in the same zone count as close to each other
-    client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
-    preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan", "wan" or "patient": see ``Timings``
-    timings: Timings | None = None  # replaces the timings of the preset
-    window_bytes: int = 4 * MIB  # backpressure: how many unhandled bytes each peer may send to this node
-    max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
-    request_timeout_s: float = REQUEST_TIMEOUT_S  # for requests without a ``timeout_s``
-    handler_concurrency: int = 1024  # how many handlers of an agent may run at a time; further messages wait
-    durable_limit_bytes: int = _unless_set(DURABLE_LIMIT_BYTES)  # size of the durable outbox; when full, sends fail
-    durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable inbox; when full, senders wait
-    durable_attempts: int = _unless_set(10)  # delivery attempts before a durable message is dead-lettered
-    durable_silence_s: float = _unless_set(86_400.0)  # an attempt fails after this long without progress
-    durable_takeover_s: float = _unless_set(10.0)  # redeliver an unresponsive node's messages after this long
-    durable_absence_s: float = _unless_set(7 * 86_400.0)  # how long messages are kept for an offline subscriber
-    # An etcd for strong keys and locks, the same on all nodes: "etcd://HOST:PORT,HOST:PORT"; None: the built-in
-    # Raft store.
+    """Whether to use TLS 1.3 with nodes that also choose it. Otherwise, the transport is ZeroMQ with CURVE."""
+    zone: str = _unless_set("")
+    """The availability zone or site. Nodes in the same zone count as close to each other."""
+    client: bool = False
+    """Whether the node is short-lived. Such a node stores nothing for other nodes, and they do not rely on it."""
+    preset: PresetName = field(default=_unless_set("lan"))
+    """The failure detection timeouts: "local", "lan", "wan" for slow links, or "patient" for machines that stall."""
+    timings: Timings | None = None
+    """Custom timeouts, which replace those of the preset."""
+    window_bytes: int = 4 * MIB
+    """How many unhandled bytes each peer may send to this node before backpressure makes the peer wait."""
+    max_message_bytes: int = 64 * MIB
+    """The size limit of a message. Use one value on all nodes: a larger message ends the session with its sender."""
+    request_timeout_s: float = REQUEST_TIMEOUT_S
+    """The timeout of requests and calls that have no ``timeout_s``."""
+    handler_concurrency: int = 1024
+    """How many handlers of one agent may run at a time. Further messages wait in the mailbox."""
+    durable_limit_bytes: int = _unless_set(DURABLE_LIMIT_BYTES)
+    """The size of the outbox for durable messages. Durable sends fail while it is full."""
+    durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)
+    """The size of the inbox for durable messages. Senders wait while it is full."""
+    durable_attempts: int = _unless_set(10)
+    """The number of delivery attempts before a durable message becomes a dead letter."""
+    durable_silence_s: float = _unless_set(86_400.0)
+    """How long the handler of a durable message may run without reporting progress before the attempt fails."""
+    durable_takeover_s: float = _unless_set(10.0)
+    """How long a node may be unresponsive before its durable messages are redelivered to other nodes."""
+    durable_absence_s: float = _unless_set(7 * 86_400.0)
+    """How long durable messages are kept for an offline subscriber."""
     strong: str | None = field(default=_unless_set(None), repr=False)
-    # Whether this node may be a Raft voter. False: never, which suits a laptop. True: immediately. None: once it has
-    # been running long enough to count as a long-lived process.
+    """An etcd cluster that replaces the Raft store, as "etcd://HOST:PORT,HOST:PORT". All nodes need the same one."""
     voter: bool | None = _unless_set(None)
-    # The maximum number of voters, an odd number; the largest of all nodes applies. None: five on as many
-    # machines, or three on one.
+    """When this node may become a Raft voter: never (False), immediately (True), or once it is long-lived (None)."""
     voter_count: int | None = _unless_set(None)
-    relay: bool = _unless_set(True)  # relay encrypted traffic for nodes that are not directly reachable (NAT)
-    idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
-    grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
-    # For how long the event loop may be blocked, before ``zmesh-node`` may treat its code as hung. 0 means no limit.
+    """The maximum number of voters, which is odd. The mesh uses the largest. None means 5, or 3 on one machine."""
+    relay: bool = _unless_set(True)
+    """Whether to relay encrypted traffic for nodes that are not directly reachable, as behind a NAT."""
+    idle_link_s: float = 300.0
+    """An unused connection is closed after this time. The next message reopens it."""
+    grace_period_s: float = _unless_set(20.0)
+    """How long running calls and jobs may take to finish after SIGTERM."""
     hang_timeout_s: float = _unless_set(25.0)
+    """How long code may block the event loop before ``zmesh-node`` may treat it as hung. 0 means no limit."""
     store_limit_bytes: int | None = _unless_set(None)
     """The size at which the store refuses new work; the same on all nodes. None: 2 GiB, or 90% of etcd's quota."""
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)

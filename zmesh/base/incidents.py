@@ -196,12 +196,18 @@ class IncidentKind(enum.StrEnum):
 class Incident(Struct, frozen=True, kw_only=True):
     """A refusal or a fault. It is reported once for each kind and source; the counters have the total."""
 
-    kind: str  # the value of an ``IncidentKind``, or the word that a program gave to ``report_incident``
-    reason: str  # what happened, and what to do
-    source: str  # a node's name, or an address
-    count: int  # how many incidents of this kind there had been, this one included
-    at_ms: int = 0  # the time, in ms since the epoch
-    is_lasting: bool = False  # it is the beginning of a fault that ``AgentNetwork.problems`` lists until it ends
+    kind: str
+    """The value of an ``IncidentKind``, or the word that a program passed to ``report_incident``."""
+    reason: str
+    """What happened, and what to do."""
+    source: str
+    """The name or address of the node that the incident concerns."""
+    count: int
+    """How many incidents of this kind have occurred, including this one."""
+    at_ms: int = 0
+    """When the incident occurred, in ms since the epoch."""
+    is_lasting: bool = False
+    """Whether the incident begins a fault that ``AgentNetwork.problems`` lists until it ends."""
 
 
 class IncidentLog:

@@ -34,32 +34,46 @@ def now_ms() -> int:
 class NodeStatus(enum.Enum):
     """The state of a node or an agent. Only ACTIVE agents get messages that are sent to a capability."""
 
-    ACTIVE = "active"  # it sends heartbeats, and accepts work
-    INACTIVE = "inactive"  # a node that has missed heartbeats, or an agent whose health check fails
-    DISCONNECTED = "disconnected"  # declared dead, or it left the mesh
-    MAINTENANCE = "maintenance"  # alive, but not chosen for new work
+    ACTIVE = "active"
+    """The node sends heartbeats, and accepts work."""
+    INACTIVE = "inactive"
+    """The node has missed heartbeats, or the agent's health check fails."""
+    DISCONNECTED = "disconnected"
+    """The node was declared dead, or has left the mesh."""
+    MAINTENANCE = "maintenance"
+    """The node is alive, but is not chosen for new work."""
 
 
 @exported_from("zmesh")
 class MessageType(enum.IntEnum):
     """The purpose of a message. The numbers are on the wire."""
 
-    STATE_SYNC = 0  # for programs that exchange state
-    COMMAND = 1  # the default of plain messages
-    QUERY = 2  # a request
-    RESPONSE = 3  # an answer
-    HEARTBEAT = 4  # for programs that send their own signs of life
-    BROADCAST = 5  # a published or broadcast message
+    STATE_SYNC = 0
+    """A label for programs that exchange state."""
+    COMMAND = 1
+    """The default type of plain messages."""
+    QUERY = 2
+    """A request."""
+    RESPONSE = 3
+    """The answer to a request."""
+    HEARTBEAT = 4
+    """A label for programs that send their own heartbeats."""
+    BROADCAST = 5
+    """A published or broadcast message."""
 
 
 @exported_from("zmesh")
 class MessagePriority(enum.IntEnum):
     """Messages of a higher priority overtake those of a lower one. The numbers are on the wire."""
 
-    LOW = 0  # for messages that can wait
-    NORMAL = 1  # the default
-    HIGH = 2  # passes a link that lower priorities have filled
-    CRITICAL = 3  # the same, before HIGH
+    LOW = 0
+    """The priority for messages that can wait."""
+    NORMAL = 1
+    """The default priority."""
+    HIGH = 2
+    """The message is sent even if lower priorities have filled the link."""
+    CRITICAL = 3
+    """The message is sent even on a full link, and before HIGH messages."""
 
 
 @exported_from("zmesh")
@@ -85,45 +99,66 @@ class Encoding(enum.IntEnum):
 class MessageState(enum.StrEnum):
     """The delivery state of a message."""
 
-    QUEUED = "queued"  # waiting at the sender
-    SENT = "sent"  # sent, but not acknowledged yet
-    DELIVERED = "delivered"  # received by the agent's node
-    HANDLED = "handled"  # the handler has returned
-    FAILED = "failed"  # it will never be handled, or was lost with its receiver's node
+    QUEUED = "queued"
+    """The message is waiting at the sender."""
+    SENT = "sent"
+    """The message was sent, but is not acknowledged yet."""
+    DELIVERED = "delivered"
+    """The agent's node has received the message."""
+    HANDLED = "handled"
+    """The handler has returned."""
+    FAILED = "failed"
+    """The message will never be handled, or was lost with the receiver's node."""
 
 
 @exported_from("zmesh")
 class Overflow(enum.Enum):
     """What happens when an agent's mailbox is full."""
 
-    BLOCK = "block"  # senders wait; no message is lost
-    DROP_OLDEST = "drop_oldest"  # drop the oldest message of the lowest priority
-    DROP_NEWEST = "drop_newest"  # drop the newest message of the lowest priority
-    FAIL = "fail"  # the same, and the receipt of the dropped message fails
+    BLOCK = "block"
+    """Senders wait, and no message is lost."""
+    DROP_OLDEST = "drop_oldest"
+    """Drop the oldest message of the lowest priority."""
+    DROP_NEWEST = "drop_newest"
+    """Drop the newest message of the lowest priority."""
+    FAIL = "fail"
+    """Drop the newest message of the lowest priority, and fail its receipt."""
 
 
 @exported_from("zmesh")
 class ConsistencyLevel(enum.Enum):
     """The consistency of a key in the shared state."""
 
-    EVENTUAL = "eventual"  # a read sees the writes that this node knows
-    CAUSAL = "causal"  # the same, and never an effect before its cause
-    QUORUM = "quorum"  # a read sees every write that had returned before; needs most replicas
-    STRONG = "strong"  # all reads and writes have one order; needs most voters
+    EVENTUAL = "eventual"
+    """A read sees the writes that have reached this node."""
+    CAUSAL = "causal"
+    """A read sees the writes that have reached this node, and never an effect before its cause."""
+    QUORUM = "quorum"
+    """A read sees every write that has already returned. This needs a majority of the replicas."""
+    STRONG = "strong"
+    """Reads and writes are linearizable. This needs a majority of the Raft voters."""
 
 
 @exported_from("zmesh")
 class Choice(enum.StrEnum):  # strings, because C code hashes them: a Capability is often created for one send
     """How to choose one of the agents with a capability; docs/design/05-routing.md compares the strategies."""
 
-    ROUND_ROBIN = "round-robin"  # each agent in turn
-    RANDOM = "random"  # any agent
-    LEAST_OUTSTANDING = "least-outstanding"  # the fewest unanswered requests and unacknowledged messages of this node
-    POWER_OF_TWO = "power-of-two"  # the less loaded of two random agents, by the load that agents report
-    WEIGHTED = "weighted"  # in proportion to the weights that the agents were registered with
-    RENDEZVOUS = "rendezvous"  # by ``key``: the same agent for the same key, from every sender
-    STICKY = "sticky"  # by ``key``: the agent that got the first message with the key, for as long as it exists
-    NEAREST = "nearest"  # agents on this node; if there are none, on this machine, then in this zone, then anywhere
+    ROUND_ROBIN = "round-robin"
+    """Choose each agent in turn."""
+    RANDOM = "random"
+    """Choose an agent at random."""
+    LEAST_OUTSTANDING = "least-outstanding"
+    """Choose the agent with the fewest unanswered requests and unacknowledged messages from this node."""
+    POWER_OF_TWO = "power-of-two"
+    """Choose the less loaded of two random agents, by the load that they report."""
+    WEIGHTED = "weighted"
+    """Choose agents in proportion to their ``weight``."""
+    RENDEZVOUS = "rendezvous"
+    """Hash the ``key``, so that every sender chooses the same agent for the same key."""
+    STICKY = "sticky"
+    """Choose the agent that got the first message with the ``key``, for as long as that agent exists."""
+    NEAREST = "nearest"
+    """Prefer agents on this node, then on this machine, then in this zone."""
 
 
 @exported_from("zmesh")
@@ -134,9 +169,12 @@ class Capability(msgspec.Struct, frozen=True, cache_hash=True):
     ``Capability("chat", Choice.STICKY, key="user-7")``. Without a key, STICKY uses the sending agent's id.
     """
 
-    name: str  # as in ``register_agent``
-    choice: Choice = Choice.ROUND_ROBIN  # how to choose one of the agents that have it
-    key: str = ""  # for RENDEZVOUS and STICKY
+    name: str
+    """The service name that agents list in their ``capabilities``."""
+    choice: Choice = Choice.ROUND_ROBIN
+    """The load-balancing strategy that selects one of the agents."""
+    key: str = ""
+    """The routing key for ``Choice.RENDEZVOUS`` and ``Choice.STICKY``."""
 
 
 def destination(word: str) -> int | Capability:
@@ -158,16 +196,26 @@ def destination(word: str) -> int | Capability:
 class AgentNode(msgspec.Struct, kw_only=True):
     """One agent, as listed in the registry."""
 
-    node_id: str  # the name of its node
-    agent_id: int  # 0 to 2**64 - 1
-    address: str = ""  # host of its node, as this process reaches it; "" for an agent of this process
-    port: int = 0  # the first port of its node
-    capabilities: list[str] = msgspec.field(default_factory=list)  # by which messages can be sent to it
-    status: NodeStatus = NodeStatus.ACTIVE  # that of its node, or INACTIVE while the agent's health check fails
-    last_heartbeat: int = 0  # of its node, see ``NodeInfo``; ms since the epoch, by this process's clock
-    metadata: dict[str, str] = msgspec.field(default_factory=dict)  # as given in ``register_agent``
-    healthy: bool = True  # whether its health check passes; true if it has none
-    weight: int = 1  # its share of the messages sent with ``Choice.WEIGHTED``
+    node_id: str
+    """The name of the agent's node."""
+    agent_id: int
+    """The agent's address in the mesh, from 0 to 2**64 - 1."""
+    address: str = ""
+    """The host at which this process reaches the agent's node, or "" for an agent of this process."""
+    port: int = 0
+    """The first port of the agent's node."""
+    capabilities: list[str] = msgspec.field(default_factory=list)
+    """The service names under which the agent receives messages."""
+    status: NodeStatus = NodeStatus.ACTIVE
+    """The status of the agent's node, or INACTIVE while the agent's health check fails."""
+    last_heartbeat: int = 0
+    """When the agent's node was last heard from, in ms since the epoch by this process's clock."""
+    metadata: dict[str, str] = msgspec.field(default_factory=dict)
+    """The strings that the agent publishes about itself."""
+    healthy: bool = True
+    """Whether the agent's health check passes. It is True for an agent without a check."""
+    weight: int = 1
+    """The agent's share of the messages that are sent with ``Choice.WEIGHTED``."""
 
 
 @exported_from("zmesh")
@@ -180,43 +228,60 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     neighbour last confirmed the node as a member.
     """
 
-    node_id: str  # its name
-    status: NodeStatus  # as this node sees it
-    address: str  # its host, as this process reaches it; "" if no address is known
-    port: int  # the first of its four ports
-    incarnation: int  # ms since the epoch at the node's start; grows with each restart
-    last_heartbeat: int  # ms since the epoch, by this process's clock
-    agents: tuple[int, ...] = ()  # the ids of its agents
-    fingerprint: str = ""  # of its key, for people to compare
-    is_self: bool = False  # whether it is this node
-    is_client: bool = False  # whether it is a short-lived node, such as that of the command ``zmesh members``
-    zone: str = ""  # its location, in its operator's words (``NetworkConfig.zone``)
-    # The present connection for messages to it: "unix" (a Unix socket of this machine), "tls", "tcp" (ZeroMQ), or ""
-    # for none.
+    node_id: str
+    """The node's name."""
+    status: NodeStatus
+    """The node's status, as the local node sees it."""
+    address: str
+    """The host at which this process reaches the node, or "" if no address is known."""
+    port: int
+    """The first of the node's consecutive ports."""
+    incarnation: int
+    """When the node started, in ms since the epoch. The number increases with each restart."""
+    last_heartbeat: int
+    """When the node was last heard from, in ms since the epoch by this process's clock."""
+    agents: tuple[int, ...] = ()
+    """The ids of the node's agents."""
+    fingerprint: str = ""
+    """A short hash of the node's key, for people to compare."""
+    is_self: bool = False
+    """Whether this is the local node."""
+    is_client: bool = False
+    """Whether the node is short-lived, like the node of the command ``zmesh members``."""
+    zone: str = ""
+    """The node's availability zone or site, from ``NetworkConfig.zone``."""
     connection: str = ""
-    has_left: bool = False  # whether it left the mesh itself, if ``status`` is DISCONNECTED
-    relays: tuple[str, ...] = ()  # its relays, for nodes that cannot connect to it directly
-    relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct path
-    is_ephemeral: bool = False  # its machine was admitted with ``zmesh invite --ephemeral``, and is expected to vanish
+    """The transport of the current connection to the node: "unix", "tls", "tcp" (ZeroMQ), or "" for none."""
+    has_left: bool = False
+    """Whether a DISCONNECTED node shut down gracefully."""
+    relays: tuple[str, ...] = ()
+    """The relays that forward traffic to the node, for peers that cannot connect directly."""
+    relay: str = ""
+    """The relay through which the local node reaches the node, possibly itself, or "" for a direct path."""
+    is_ephemeral: bool = False
+    """Whether the node's machine was admitted with ``zmesh invite --ephemeral``, and is expected to vanish."""
 
 
 @exported_from("zmesh")
 class MissingNode(msgspec.Struct, kw_only=True, frozen=True):
     """A node that this one cannot reach, because the network between them is cut."""
 
-    node_id: str  # its name
-    since_ms: int  # the time of its last sign of life, in ms since the epoch
+    node_id: str
+    """The node's name."""
+    since_ms: int
+    """When the node was last heard from, in ms since the epoch."""
 
 
 @exported_from("zmesh")
 class MeshStatus(msgspec.Struct, kw_only=True, frozen=True):
     """Whether this node can reach the rest of the mesh. Nodes that left or stopped are not missing."""
 
-    missing: tuple[MissingNode, ...] = ()  # the unreachable nodes, sorted by name
-    since_ms: int = 0  # when the mesh was last cut or became whole again, in ms since the epoch; 0: it was never cut
-    # Whether enough of the nodes that store the strong keys can be reached. None if there are no strong keys, if an
-    # etcd stores them, or if this node does not know.
+    missing: tuple[MissingNode, ...] = ()
+    """The unreachable nodes, sorted by name."""
+    since_ms: int = 0
+    """When the last partition began or healed, in ms since the epoch, or 0 if there has been none."""
     has_majority: bool | None = None
+    """Whether most Raft voters are reachable. It is None without a Raft store, or if this node does not know."""
 
     @property
     def is_whole(self) -> bool:
@@ -250,15 +315,22 @@ class AgentMessage(msgspec.Struct, gc=False):
     sender's wall clock in milliseconds since the epoch.
     """
 
-    from_agent: int  # the id of the sending agent
-    to_agent: int | None = None  # the id of the receiving agent; None for a broadcast
-    payload: bytes = b""  # up to ``NetworkConfig.max_message_bytes``
-    message_type: MessageType = MessageType.COMMAND  # for your own use; zmesh treats all types alike
-    timestamp: int = msgspec.field(default_factory=_timestamp)  # by its sender's clock, in ms since the epoch
+    from_agent: int
+    """The id of the sending agent."""
+    to_agent: int | None = None
+    """The id of the receiving agent, or None for a broadcast."""
+    payload: bytes = b""
+    """The message's content, of up to ``NetworkConfig.max_message_bytes``."""
+    message_type: MessageType = MessageType.COMMAND
+    """A label for your own use. zmesh treats all types alike."""
+    timestamp: int = msgspec.field(default_factory=_timestamp)
+    """When the message was created, in ms since the epoch by the sender's clock."""
     ttl: int = 0
     """The time to live in milliseconds: the message is dropped after so long in queues. 0 means no limit."""
-    priority: MessagePriority = MessagePriority.NORMAL  # which message goes first when several wait
-    message_id: str = msgspec.field(default_factory=_new_message_id)  # for ``AgentNetwork.why``
+    priority: MessagePriority = MessagePriority.NORMAL
+    """When several messages are waiting, the highest priority goes first."""
+    message_id: str = msgspec.field(default_factory=_new_message_id)
+    """The message's id, which you can pass to ``AgentNetwork.why``."""
     encoding: Encoding = Encoding.BYTES
     """How the sender has encoded the payload."""
 
@@ -332,24 +404,36 @@ def encoded_answer(payload: bytes, encoding: Encoding) -> AgentMessage:
 class MissedMessages(msgspec.Struct, frozen=True):
     """``count`` consecutive messages that an agent will never get (``Agent.on_missed``)."""
 
-    node_id: str  # the publisher's node
-    group: str | None  # None for broadcasts
-    count: int  # the number of messages
-    first_message_id: str  # the id of the first of them
-    was_forbidden: bool = False  # a policy forbade the group meanwhile; otherwise the agent was too slow, or cut off
+    node_id: str
+    """The publisher's node."""
+    group: str | None
+    """The group that the messages were published to, or None for broadcasts."""
+    count: int
+    """How many messages were missed."""
+    first_message_id: str
+    """The id of the first missed message."""
+    was_forbidden: bool = False
+    """Whether a policy forbade the group at the time. Otherwise, the agent was too slow or unreachable."""
 
 
 @exported_from("zmesh")
 class DistributedState(msgspec.Struct, kw_only=True):
     """One value of the shared state, with the version vector that orders it against concurrent writes."""
 
-    state_id: str  # the key
-    agent_id: int  # the agent that wrote it; 0 for none
-    version: int = 0  # grows with each write; set by zmesh
-    vector_clock: dict[str, int] = msgspec.field(default_factory=dict)  # the writes that it follows; set by zmesh
-    data: bytes = b""  # the value: up to 1 MiB, or 512 KiB for a strong key
-    replicas: list[str] = msgspec.field(default_factory=list)  # the nodes known to have it; set by zmesh
-    consistency_level: ConsistencyLevel = ConsistencyLevel.EVENTUAL  # used by ``AgentNetwork.sync_state`` to write it
+    state_id: str
+    """The key."""
+    agent_id: int
+    """The agent that wrote the value, or 0 for none."""
+    version: int = 0
+    """A number that zmesh increases with each write."""
+    vector_clock: dict[str, int] = msgspec.field(default_factory=dict)
+    """The earlier writes that this value follows. zmesh sets this field."""
+    data: bytes = b""
+    """The value, of up to 1 MiB, or 512 KiB for a strong key."""
+    replicas: list[str] = msgspec.field(default_factory=list)
+    """The nodes that are known to have the value. zmesh sets this field."""
+    consistency_level: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+    """The level at which ``AgentNetwork.sync_state`` writes the value."""
 
 
 def check_state_key(key: object) -> str:

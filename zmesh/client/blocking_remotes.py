@@ -31,6 +31,7 @@ class BaseBlockingRemote(FunctionProxy):
     """What all blocking remotes do. Any thread may use one, and it can be pickled if its function and options can."""
 
     def __init__(self, client: SessionSource, target: Target, options: CallOptions, stub: Stub) -> None:
+        """Internal. Only zmesh creates these objects."""
         super().__init__(stub.callee, is_async=False)
         self.name = stub.name
         """The name of the function."""

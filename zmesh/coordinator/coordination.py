@@ -53,12 +53,18 @@ Keyed = TypeVar("Keyed", bound=KeyedAgents)
 class Holder(Struct, frozen=True):
     """The present holder of a lock, an election or a singleton."""
 
-    kind: str  # "lock", "leader" of a group, or "work" of a singleton
-    name: str  # the name of the lock, group or singleton
-    value: bytes  # the value that a leader has passed, or the node that does the work; empty for a lock
-    fencing_token: int  # grows with each holder
-    waiting: int  # how many others wait for it
-    node_id: str = ""  # the node that holds a lock or does the work; "" for a leader, and for locks of earlier versions
+    kind: str
+    """What is held: "lock", "leader" for an election, or "work" for a singleton."""
+    name: str
+    """The name of the lock, group or singleton."""
+    value: bytes
+    """The value that a leader passed to ``lead``, or the name of a singleton's node. It is empty for a lock."""
+    fencing_token: int
+    """A number that increases with each new holder."""
+    waiting: int
+    """How many candidates are waiting behind the holder."""
+    node_id: str = ""
+    """The holder's node. It is "" for a leader, and for locks taken by earlier versions."""
 
 
 class Drainable(Protocol):
@@ -113,7 +119,7 @@ class Coordination(Locks):
         partitions: Partitions,
         may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
-        """Internal. ``dead_after_s`` is that of ``Timings``, and ``may_be_busy`` that of the control plane."""
+        """Internal. ``may_be_busy`` asks the control plane whether a silent node may be merely busy."""
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions

@@ -252,14 +252,15 @@ class Singleton:
         incidents: IncidentLog,
         node_tasks: Tasks,
     ) -> None:
-        """Internal.
+        """Internal. Raises ``UsageError`` for an invalid argument.
 
-        ``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead.
-
-        The node ends ``node_tasks`` when it leaves. Raises ``UsageError``.
+        ``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead. The node
+        ends ``node_tasks`` when it leaves.
         """
-        self.name = checked_lock_name(name)  # the same on all nodes
-        self.is_running = False  # whether this node does the work now
+        self.name = checked_lock_name(name)
+        """The singleton's name, which is the same on all nodes."""
+        self.is_running = False
+        """Whether this node is running the task now."""
         self.is_offered = True
         """Internal. True until the singleton is stopped."""
         self._work = duty

@@ -25,12 +25,18 @@ _RETURNED: Final = object()
 class CallInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The call, job or step that a middleware surrounds."""
 
-    kind: Literal["call", "job", "step", "event"]  # a stream is a call, and a subscriber handles an event
-    function: str  # the name under which the function is served; for a step, that of its job or call
-    step: str | None = None  # a step's id, or else the name of its function
-    job_id: str | None = None  # None in a call and in its steps
-    attempt: int = 1  # of the job, counting retries and moves to another worker
-    caller: str = ""  # the node that has made the call or spawned the job, as in ``Context.caller``
+    kind: Literal["call", "job", "step", "event"]
+    """What is running. A stream counts as a call, and a subscriber handles an event."""
+    function: str
+    """The name under which the function is served. For a step, this names the enclosing job or call."""
+    step: str | None = None
+    """A step's id, or else the name of the step's function."""
+    job_id: str | None = None
+    """The job's id. It is None in a call and in the steps of a call."""
+    attempt: int = 1
+    """The number of the job's attempt, counting retries and moves to another worker."""
+    caller: str = ""
+    """The name of the node that made the call or spawned the job."""
 
 
 Middleware = Callable[[CallInfo], Iterator[object] | AsyncIterator[object]]

@@ -52,15 +52,24 @@ _EMPTY: Final = inspect.Parameter.empty
 class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
     """The description of a function that is served in the mesh."""
 
-    name: str  # the name that callers use
-    description: str = ""  # its docstring
-    stream: bool = False  # whether it yields items
-    durable: bool = False  # whether it can be spawned as a job
-    arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with one property per parameter
-    result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
-    raises: tuple[str, ...] = ()  # the names of the errors that it declares
-    nodes: tuple[str, ...] = ()  # the nodes that serve it
-    job_options: dict[str, Any] = {}  # its schedule and limits, under the keywords of ``@zmesh.function``
+    name: str
+    """The name that callers use."""
+    description: str = ""
+    """The function's docstring."""
+    stream: bool = False
+    """Whether the function is a generator."""
+    durable: bool = False
+    """Whether the function can be spawned as a job."""
+    arguments: dict[str, Any] = {}
+    """The JSON schema of the arguments: an object with one property per parameter."""
+    result: dict[str, Any] = {}
+    """The JSON schema of the result, or of each item of a stream."""
+    raises: tuple[str, ...] = ()
+    """The names of the exceptions that the function declares."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that serve the function."""
+    job_options: dict[str, Any] = {}
+    """The function's schedule and limits, under the keywords of ``@zmesh.function``."""
 
 
 class ContextParameter:

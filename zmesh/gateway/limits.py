@@ -20,10 +20,14 @@ MIB: Final = 1024 * 1024
 class Limits(Struct, frozen=True, kw_only=True):
     """The limits of a gateway's load. A single body has at most ``NetworkConfig.max_message_bytes``."""
 
-    requests_per_s: float = 1000.0  # for one token, on average
-    burst: int = 2000  # for one token, at once
-    open: int = 4000  # simultaneous requests, streams and WebSockets of all callers
-    body_bytes: int = 256 * MIB  # of the requests and responses in progress
+    requests_per_s: float = 1000.0
+    """The average number of requests per second that one token may make."""
+    burst: int = 2000
+    """How many requests one token may make at once."""
+    open: int = 4000
+    """The maximum number of simultaneous requests, streams and WebSockets of all callers."""
+    body_bytes: int = 256 * MIB
+    """The maximum total size of the requests and responses in progress."""
 
 
 class LoadLimiter:

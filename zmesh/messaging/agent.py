@@ -127,8 +127,10 @@ class Agent:
         is_lasting: bool = True,
     ) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.agent_id = mailbox.agent_id  # 0 to 2**64 - 1
-        self.is_lasting = is_lasting  # the program has chosen its id, so the agent has the same id after a restart
+        self.agent_id = mailbox.agent_id
+        """The agent's address in the mesh, from 0 to 2**64 - 1."""
+        self.is_lasting = is_lasting
+        """Whether the program chose the id, so that the agent has the same id after a restart."""
         self._capabilities = capabilities
         self._metadata = Metadata(metadata, self._change)
         self._weight = weight

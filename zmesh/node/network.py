@@ -109,8 +109,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     def __init__(self, config: NetworkConfig | None = None, planes: Environment | None = None) -> None:
         """``planes`` is the node's environment: real sockets, or a simulation's. Raises ``ConfigurationError``."""
         self._environment = planes
-        # The settings of this node.
         self.config = _checked(config) if config is not None else NetworkConfig()
+        """The settings of this node."""
         self._node: Node | None = None
         self._functions = FunctionService(lambda: self._node_on_loop, partial(Context, self), self)
         self._joining = asyncio.Lock()

@@ -39,9 +39,12 @@ class HealthCheck(Struct, frozen=True):
     check begins ``interval_s`` after the last one has ended.
     """
 
-    check: Check  # what to call
-    interval_s: float = 5.0  # between two checks
-    timeout_s: float = 2.0  # for one check
+    check: Check
+    """The function that reports whether the agent is healthy."""
+    interval_s: float = 5.0
+    """The interval between two checks."""
+    timeout_s: float = 2.0
+    """How long one check may take."""
 
     def __post_init__(self) -> None:
         if not callable(self.check):

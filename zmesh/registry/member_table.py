@@ -64,10 +64,14 @@ class RegistryEvent(msgspec.Struct, frozen=True, kw_only=True):
     ``agent`` is set for the events of agents; ``reason`` says why a node was suspected or died.
     """
 
-    kind: RegistryEventKind  # what happened
-    node: NodeInfo  # the node that it happened to, or whose agent it was
-    agent: AgentNode | None = None  # None for an event of a node
-    reason: str = ""  # a sentence, or empty
+    kind: RegistryEventKind
+    """What happened."""
+    node: NodeInfo
+    """The node that changed, or whose agent changed."""
+    agent: AgentNode | None = None
+    """The agent that changed, or None if the event concerns a node."""
+    reason: str = ""
+    """A sentence that explains the change, or "" if there is none."""
 
 
 class ListedNode:

@@ -46,12 +46,9 @@ class Registry:
         connection_to: Callable[[str], str] = lambda fingerprint: "",
         why_not_dialled: Callable[[], str] = lambda: "",
     ) -> None:
-        """Internal.
+        """Internal. ``shared_id(agent_id, node_id)`` is called when another node uses the id of a local agent.
 
-        ``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
-
-        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer cannot dial this
-        node.
+        ``connection_to`` names the transport to a peer. ``why_not_dialled`` explains why peers cannot dial this node.
         """
         self.table = MeshMemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
         """Internal."""

@@ -231,8 +231,10 @@ Merge = Callable[[Sequence[DistributedState]], bytes]
 class Resolution(enum.Enum):
     """How ``get`` resolves concurrent values."""
 
-    LAST_WRITER = "last_writer"  # returns the latest, by hybrid logical clocks
-    KEEP_ALL = "keep_all"  # raises ``ConcurrentWrites`` with all of them: merge them, and write the result
+    LAST_WRITER = "last_writer"
+    """A read returns the latest value, by hybrid logical clocks."""
+    KEEP_ALL = "keep_all"
+    """A read raises ``ConcurrentWrites`` with all the values. Merge them, and write the result."""
 
 
 Policy = Resolution | Merge

@@ -55,10 +55,14 @@ class FakeContext(Context):
         job = _ScriptedJob(answers, stubs or {}, job_id, caller)
         self._job = job
         self._call = job
-        self.steps: list[str] = job.steps  # the id or function name of each step, in the order of their starts
-        self.sleeps: list[float] = job.sleeps  # in seconds
-        self.questions: list[str] = job.questions  # the text of each call of ``input``
-        self.reports: list[tuple[float | None, str]] = []  # the fraction and text of each call of ``progress``
+        self.steps: list[str] = job.steps
+        """The id or function name of each step, in the order in which the steps started."""
+        self.sleeps: list[float] = job.sleeps
+        """The duration of each call of ``sleep``, in seconds."""
+        self.questions: list[str] = job.questions
+        """The prompt of each call of ``input``."""
+        self.reports: list[tuple[float | None, str]] = []
+        """The fraction and text of each call of ``progress``."""
         self.output: list[Any] = job.output
         """The value of each call of ``emit``, as plain JSON data."""
 

@@ -35,7 +35,8 @@ class LocalMesh(BlockingClient):
     def __init__(self, config: NetworkConfig) -> None:
         """Start the worker. Raises what ``AgentNetwork.join_network`` raises."""
         super().__init__(config)
-        self.config = config  # with these settings, further nodes join this mesh
+        self.config = config
+        """The settings with which further nodes can join this mesh."""
         self._worker = NodeThread(AgentNetwork(config))
         with ExitStack() as stack:
             self._worker.start()

@@ -233,11 +233,14 @@ class Simulation:
     """
 
     def __init__(self, seed: int, conditions: Conditions = LAN) -> None:
-        self.seed = seed  # determines all randomness
-        self.world = World(seed, conditions=conditions)  # for what this class does not offer
+        self.seed = seed
+        """The seed that determines all randomness."""
+        self.world = World(seed, conditions=conditions)
+        """The simulated machines and network, for lower-level control."""
         self.injector = FaultInjector(self.world)
         """Internal."""
-        self.faults: tuple[Fault, ...] = ()  # that ``chaos`` has drawn
+        self.faults: tuple[Fault, ...] = ()
+        """The faults that ``chaos`` has drawn."""
 
     def start(self, name: str, main: Main | None = None) -> Host:
         """Add a host that runs a coroutine function, and start it. Without ``main``, start that host again.

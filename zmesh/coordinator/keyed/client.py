@@ -108,7 +108,7 @@ class KeyedAgents:
         self._runner = None if factory is None else KeyedRunner(self._table, factory, store, runtime, idle_s)
         # the handler of the agent that ``begin`` gets
         self.answer: Callable[[AgentMessage], bytes | Coroutine[Any, Any, bytes]]
-        """Internal."""
+        """Internal. The handler of the agent that is passed to ``begin``."""
         self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
         self._host: KeyedHost | None = None
         self._agent: Agent | None = None

@@ -27,13 +27,20 @@ ID_SUFFIX_CHARS: Final = 4
 class JobState(enum.StrEnum):
     """The state of a job."""
 
-    QUEUED = "queued"  # it waits for a worker, its start time, a limit, or the backoff before a retry
-    RUNNING = "running"  # a worker has claimed it; it may be in ``Context.sleep``
-    ASKING = "asking"  # it waits in ``Context.input`` for an answer
-    DONE = "done"  # its function has returned
-    FAILED = "failed"  # its function raised an exception, or it crashed too many workers
-    CANCELLED = "cancelled"  # somebody has cancelled it
-    BLOCKED = "blocked"  # its code has diverged from its history; ``obstacle`` says where
+    QUEUED = "queued"
+    """The job is waiting for a worker, its start time, a limit, or the backoff before a retry."""
+    RUNNING = "running"
+    """A worker has claimed the job, which may be sleeping in ``Context.sleep``."""
+    ASKING = "asking"
+    """The job is waiting in ``Context.input`` for an answer."""
+    DONE = "done"
+    """The job's function has returned."""
+    FAILED = "failed"
+    """The job's function raised an exception, or the job crashed too many workers."""
+    CANCELLED = "cancelled"
+    """The job was cancelled."""
+    BLOCKED = "blocked"
+    """The job's code has diverged from its history. ``JobStatus.obstacle`` says where."""
 
 
 ENDED: Final = (JobState.DONE, JobState.FAILED, JobState.CANCELLED)
@@ -74,33 +81,60 @@ class JsonStruct(Struct, frozen=True):
 class JobStatus(JsonStruct, frozen=True, kw_only=True):
     """A job at one moment. Times are in ms since the epoch, by the clock of the node that recorded them."""
 
-    function: str = ""  # the name of its function
-    id: str = ""  # unique among the jobs of that function
-    state: JobState = JobState.QUEUED  # the job's state
-    caller: str = ""  # the name of the node that spawned the job, as reported by that node
-    owner: str = ""  # the gateway token that spawned the job; "" if a program did
-    tags: dict[str, str] = {}  # labels that were passed when the job was spawned
-    created_ms: int = 0  # when it was spawned
-    changed_ms: int = 0  # when the status last changed
-    node: str = ""  # the node where the job is running, or last ran
-    starts: int = 0  # attempts: how often a worker has started its function
-    fraction: float | None = None  # the fraction from the last ``Context.progress``
-    text: str = ""  # the text from the last ``Context.progress``
-    question: str = ""  # the prompt, while the job is waiting for input
-    question_id: str = ""  # distinguishes that question from the job's others
-    schema: dict[str, Any] | None = None  # the JSON schema of the answer
-    complaint: str = ""  # the validation error of the last answer to that question
-    wakes_ms: int = 0  # when the job's delay, its sleep or its backoff before a retry ends; otherwise 0
-    error_type: str = ""  # the class of the exception that failed the job, or that caused the current retry
-    error_text: str = ""  # the message of that exception
-    obstacle: str = ""  # why the job cannot continue, and what to do; otherwise ""
-    trace_id: str = ""  # the id of the job's OpenTelemetry trace, if it has one
-    cursor: str = ""  # for ``Jobs.list(before=...)``, which continues after this job
-    parent: str = ""  # "FUNCTION/ID" of the job that spawned this one; otherwise ""
-    question_number: int = 0  # how often the job has asked for input, including again after an invalid answer
-    priority: MessagePriority = MessagePriority.NORMAL  # queued jobs with a higher priority start first
-    start_ms: int = 0  # the start time that it was spawned with, or its time in a schedule; otherwise 0
-    time_limit_s: float | None = None  # the time limit that it was spawned with
+    function: str = ""
+    """The name of the job's function."""
+    id: str = ""
+    """The job's id, which is unique among the jobs of its function."""
+    state: JobState = JobState.QUEUED
+    """Whether the job is queued, running, asking for input, done, failed, cancelled or blocked."""
+    caller: str = ""
+    """The name of the node that spawned the job, as reported by that node."""
+    owner: str = ""
+    """The gateway token that spawned the job, or "" if a program did."""
+    tags: dict[str, str] = {}
+    """The labels that the job was spawned with."""
+    created_ms: int = 0
+    """When the job was spawned, in ms since the epoch."""
+    changed_ms: int = 0
+    """When the status last changed, in ms since the epoch."""
+    node: str = ""
+    """The node where the job is running, or last ran."""
+    starts: int = 0
+    """The number of attempts: how often a worker has started the job's function."""
+    fraction: float | None = None
+    """The completed fraction from 0 to 1 that the job last passed to ``Context.progress``."""
+    text: str = ""
+    """The text that the job last passed to ``Context.progress``."""
+    question: str = ""
+    """The prompt, while the job is waiting for input."""
+    question_id: str = ""
+    """The id that distinguishes the open question from the job's other questions."""
+    schema: dict[str, Any] | None = None
+    """The JSON schema of the answer to the open question."""
+    complaint: str = ""
+    """The validation error of the last answer to the open question."""
+    wakes_ms: int = 0
+    """When the job's delay, sleep or retry backoff ends, in ms since the epoch, or 0 if there is none."""
+    error_type: str = ""
+    """The class name of the exception that failed the job, or that caused the current retry."""
+    error_text: str = ""
+    """The message of the exception that failed the job, or that caused the current retry."""
+    obstacle: str = ""
+    """Why the job cannot continue, and what to do about that. It is "" if nothing blocks the job."""
+    trace_id: str = ""
+    """The id of the job's OpenTelemetry trace, if it has one."""
+    cursor: str = ""
+    """Pass this as ``before`` to ``Jobs.list`` to continue the list after this job."""
+    parent: str = ""
+    """The job that spawned this job, as "FUNCTION/ID", or "" if there is none."""
+    question_number: int = 0
+    """How often the job has asked for input, including repeats after an invalid answer."""
+    priority: MessagePriority = MessagePriority.NORMAL
+    """Queued jobs with a higher priority start first."""
+    start_ms: int = 0
+    """The requested or scheduled start time, in ms since the epoch, or 0 if there is none."""
+    time_limit_s: float | None = None
+    """The time limit per attempt that the job was spawned with."""
 
     @property
     def has_ended(self) -> bool:
@@ -112,11 +146,16 @@ class JobStatus(JsonStruct, frozen=True, kw_only=True):
 class JobStep(JsonStruct, frozen=True):
     """A recorded step of a job."""
 
-    name: str  # the name of the step's function; for an input, the beginning of its question
-    kind: str  # "step", "input" or "sleep"
-    node: str  # where it has run
-    began_ms: int  # when it began
-    ended_ms: int  # when it ended; for a sleep, this may be in the future
+    name: str
+    """The name of the step's function, or the beginning of an input's question."""
+    kind: str
+    """One of "step", "input" and "sleep"."""
+    node: str
+    """The node where the step ran."""
+    began_ms: int
+    """When the step began, in ms since the epoch."""
+    ended_ms: int
+    """When the step ended, in ms since the epoch. For a sleep, this may be in the future."""
     result: str = ""
     """The beginning of the ``repr`` of its result or answer, or "" if there is none or you may not read it."""
 
@@ -139,44 +178,70 @@ class JobOutput(JsonStruct, frozen=True):
 class JobLogRecord(JsonStruct, frozen=True):
     """A record that a job has written with the ``logging`` module."""
 
-    time_ms: int  # when it was logged
-    level: str  # such as "WARNING"
-    logger: str  # the name of the logger
-    message: str  # followed by the traceback, if the record has one
+    time_ms: int
+    """When the record was logged, in ms since the epoch."""
+    level: str
+    """The name of the log level, such as "WARNING"."""
+    logger: str
+    """The name of the logger."""
+    message: str
+    """The log message, followed by the traceback if the record has one."""
 
 
 @exported_from("zmesh")
 class JobAttempt(JsonStruct, frozen=True, kw_only=True):
     """One run of a job's function on a worker. Times are in ms since the epoch, by that worker's clock."""
 
-    number: int  # 1 for the first attempt
-    node: str = ""  # where it ran
-    began_ms: int = 0  # when the worker claimed the job; 0 if that is unknown
-    ended_ms: int = 0  # when it ended; 0 while it is running, or if that is unknown
-    outcome: str = "running"  # or "done", "failed", "lost" (its worker died), "moved", "cancelled" or "blocked"
-    error_type: str = ""  # the class of the exception that it raised
-    error_text: str = ""  # the message of that exception, or why the job was blocked
-    traceback: str = ""  # of that exception and its causes, without the frames of zmesh
-    log: list[JobLogRecord] = []  # its last log records, the oldest first
+    number: int
+    """The attempt's number, starting at 1."""
+    node: str = ""
+    """The node where the attempt ran."""
+    began_ms: int = 0
+    """When the worker claimed the job, in ms since the epoch, or 0 if that is unknown."""
+    ended_ms: int = 0
+    """When the attempt ended, in ms since the epoch. It is 0 while the attempt runs, or if the time is unknown."""
+    outcome: str = "running"
+    """One of "running", "done", "failed", "lost" (the worker died), "moved", "cancelled" and "blocked"."""
+    error_type: str = ""
+    """The class name of the exception that the attempt raised."""
+    error_text: str = ""
+    """The exception's message, or the reason why the job was blocked."""
+    traceback: str = ""
+    """The traceback of the exception and its causes, without the frames of zmesh."""
+    log: list[JobLogRecord] = []
+    """The attempt's last log records, the oldest first."""
 
 
 @exported_from("zmesh")
 class JobCounts(JsonStruct, frozen=True, kw_only=True):
     """How many jobs of one function are in each state. Ended jobs count while they are kept."""
 
-    function: str  # the function's name
-    queued: int = 0  # jobs that are waiting for a worker, a limit or their time
-    running: int = 0  # jobs that are running or sleeping
-    asking: int = 0  # jobs that are waiting for input
-    done: int = 0  # jobs that succeeded
-    failed: int = 0  # jobs that failed
-    cancelled: int = 0  # jobs that were cancelled
-    workers: int = 0  # the number of workers that currently accept these jobs
-    obstacle: str = ""  # why some of these jobs cannot continue, and what to do; otherwise ""
-    oldest_queued_ms: int = 0  # when the oldest queued job was spawned or became due; 0 if none is due
-    blocked: int = 0  # jobs whose code has diverged from their history
-    stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
-    delayed: int = 0  # those of the queued jobs that wait for their start time, or for the backoff before a retry
+    function: str
+    """The function's name."""
+    queued: int = 0
+    """How many jobs are waiting for a worker, a limit or their start time."""
+    running: int = 0
+    """How many jobs are running or sleeping."""
+    asking: int = 0
+    """How many jobs are waiting for input."""
+    done: int = 0
+    """How many jobs have succeeded."""
+    failed: int = 0
+    """How many jobs have failed."""
+    cancelled: int = 0
+    """How many jobs were cancelled."""
+    workers: int = 0
+    """How many workers currently accept the function's jobs."""
+    obstacle: str = ""
+    """Why some jobs cannot continue, and what to do about that. It is "" if nothing blocks them."""
+    oldest_queued_ms: int = 0
+    """When the oldest queued job was spawned or became due, in ms since the epoch, or 0 if none is due."""
+    blocked: int = 0
+    """How many jobs have code that has diverged from their history."""
+    stuck: int = 0
+    """How many unfinished jobs cannot continue, for the reason in ``obstacle`` or for another."""
+    delayed: int = 0
+    """How many of the queued jobs are waiting for their start time, or for the backoff before a retry."""
     queue_bytes: int = 0
     """How much of the function's queue its unfinished jobs use."""
     queue_limit_bytes: int = 0
@@ -187,15 +252,24 @@ class JobCounts(JsonStruct, frozen=True, kw_only=True):
 class JobSchedule(JsonStruct, frozen=True, kw_only=True):
     """The cron schedule of a function, with its last and next runs. Times are in ms since the epoch."""
 
-    function: str  # the function's name
-    cron: str  # the cron expression
-    timezone: str  # the name of its time zone
-    next_ms: int = 0  # when the next run is due; in the past if it is overdue, and 0 if this node cannot tell
-    last_ms: int = 0  # when the last run was due; 0 if there was none
-    last_job_id: str = ""  # the job of that run
-    last_state: JobState | None = None  # the state of that job, for as long as it is kept
-    skipped: int = 0  # runs that were left out, because they could not start before the next one was due
-    obstacle: str = ""  # why the next run cannot start, and what to do; otherwise ""
+    function: str
+    """The function's name."""
+    cron: str
+    """The cron expression."""
+    timezone: str
+    """The name of the schedule's time zone."""
+    next_ms: int = 0
+    """When the next run is due. The time is in the past for an overdue run, and 0 if this node cannot tell."""
+    last_ms: int = 0
+    """When the last run was due, or 0 if there was none."""
+    last_job_id: str = ""
+    """The id of the last run's job."""
+    last_state: JobState | None = None
+    """The state of the last run's job, for as long as that job is kept."""
+    skipped: int = 0
+    """How many runs were skipped, because they could not start before the next run was due."""
+    obstacle: str = ""
+    """Why the next run cannot start, and what to do about that. It is "" if nothing blocks the run."""
 
 
 def id_suffix(function: str) -> str:

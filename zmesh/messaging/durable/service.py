@@ -735,6 +735,7 @@ class StoredDeadLetters:
         self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
         try:
             self.inbox = InboxTable(self._journal)
+            """Internal."""
         except BaseException:
             self._journal.close()
             raise

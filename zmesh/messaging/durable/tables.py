@@ -290,11 +290,14 @@ class InboxEntry(NamedTuple):
 class DeadLetter(NamedTuple):
     """A message that has failed too often. ``letter`` is the number by which to replay or purge it."""
 
-    letter: int  # its number
+    letter: int
+    """The number that identifies this dead letter in ``replay_dead_letters`` and ``purge_dead_letters``."""
     message: InboxEntry
     """Internal."""
-    error: str  # the handler's last error
-    failed_ms: int  # when it became a dead letter, in ms since the epoch
+    error: str
+    """The handler's last error."""
+    failed_ms: int
+    """When the message became a dead letter, in ms since the epoch."""
 
     @property
     def message_id(self) -> str:

@@ -28,9 +28,12 @@ class Retention(Struct, frozen=True, kw_only=True):
     node stops. Raises ``ConfigurationError``.
     """
 
-    last: int = 1  # messages of each key
-    limit_bytes: int = 4 * 1024 * 1024  # for each group
-    max_keys: int = 10_000  # in each group
+    last: int = 1
+    """How many messages are retained for each key."""
+    limit_bytes: int = 4 * 1024 * 1024
+    """The maximum size of the retained messages of each group."""
+    max_keys: int = 10_000
+    """The maximum number of keys in each group."""
 
     def __post_init__(self) -> None:
         for name, maximum in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):

@@ -14,5 +14,7 @@ from zmesh.base.public import exported_from
 class Progress(Struct, array_like=True, frozen=True):
     """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
 
-    fraction: Annotated[float, Meta(ge=0, le=1)] | None  # from 0 to 1, or None
-    text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""  # up to 1,024 characters
+    fraction: Annotated[float, Meta(ge=0, le=1)] | None
+    """The completed fraction from 0 to 1, or None if it is unknown."""
+    text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""
+    """A description of the progress, of up to 1,024 characters."""

@@ -29,8 +29,10 @@ class Fence(msgspec.Struct, frozen=True):
     the Raft store check it as they write, so a late write of an earlier holder is refused.
     """
 
-    key: str  # the holder's key
-    revision: int  # the revision that created the key; greater than those of all earlier holders
+    key: str
+    """The key that represents the lock's holder in the store."""
+    revision: int
+    """The revision that created the key. It is greater than the revisions of all earlier holders."""
 
 
 class StrongBackend(Protocol):

@@ -694,8 +694,10 @@ def lease_of(lock: Lock) -> HeldLease:
 class ElectedLeader(NamedTuple):
     """The leader of an election: the value that it passed, and its fencing token."""
 
-    value: bytes  # the argument of ``Election.lead``
-    fencing_token: int  # grows with each leader
+    value: bytes
+    """The value that the leader passed to ``Election.lead``."""
+    fencing_token: int
+    """A number that increases with each new leader."""
 
 
 @exported_from("zmesh")
