@@ -1,8 +1,8 @@
 """ZeroMQ's reliable patterns, for programs without a mesh. docs/patterns/README.md says which pattern is for what.
 
-Each pattern is a small protocol on plain ZeroMQ sockets, most of them from the ZeroMQ Guide, in one module. That has
-the protocol as a state machine without I/O, and thin public classes that run it: a blocking one, and one for asyncio
-whose name begins with ``Async``. Read ``machine`` first, and then ``lazy_pirate`` as the simplest example.
+Each pattern is a small protocol on plain ZeroMQ sockets, and most come from the ZeroMQ Guide. A pattern's module has
+the protocol as a state machine without I/O, and thin public classes that run it. The asyncio classes have the prefix
+``Async``. Read ``machine`` first, and then ``lazy_pirate`` as the simplest example.
 
 - ``machine``: the base of all state machines, and the drivers that run them on sockets.
 - ``lazy_pirate``: a client that retries when no reply comes.

@@ -3,10 +3,10 @@
 The passive server takes over when the active one is silent and a client asks. (P. Hintjens, The ZeroMQ Guide, chapter
 4, "High-Availability Pair".)
 
-Two servers alone cannot tell a dead peer from a cut cable, so both may be active for a while. That is why each server
-that becomes active gets a token, higher than all before and never the same for both. What the servers write to must
-refuse a token lower than one that it has seen. (C. Gray and D. Cheriton, Leases, 1989; M. Burrows, The Chubby lock
-service, 2006, "sequencers".)
+Two servers cannot tell a dead peer from a network partition, so both may be active for a while. A server that becomes
+active therefore gets a fencing token, which is unique and higher than all earlier tokens. Shared resources must reject
+a token that is lower than the highest they have seen. (C. Gray and D. Cheriton, Leases, 1989; M. Burrows, The Chubby
+lock service, 2006, "sequencers".)
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, s
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 1.0
-TRIES: Final = 10  # with the timeout: longer than the other server needs to take over
+TRIES: Final = 10  # Together, the attempts last longer than a failover.
 
 # The names of a server's sockets.
 CLIENTS: Final = "clients"
@@ -49,7 +49,7 @@ PEER_STATUS: Final = "peer status"
 
 
 class BinaryStarRequest(NamedTuple):
-    """A client's request, and the token under which to act on it."""
+    """A client's request, with the server's fencing token at the time of its arrival."""
 
     token: int
     address: Frames
@@ -72,6 +72,21 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
         peer_options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create one server of a pair.
+
+        Args:
+            clients: The address at which to listen for clients.
+            own: The address at which to listen for the other server.
+            peer: The other server's ``own`` address.
+            is_primary: Whether this server becomes active first. Set it on exactly one of the two servers.
+            pulse: The heartbeat interval and timeout.
+            waiting: The maximum number of unanswered requests. Further requests are dropped.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ options for the listening sockets.
+            peer_options: ZeroMQ options for the socket that connects to ``peer``.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         check_counts(waiting=waiting)
         now_ms = time.time_ns() // 10**6
         self._machine = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, waiting=waiting)
@@ -94,26 +109,21 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
 
 @exported_from("zmesh.patterns")
 class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
-    """One of the two servers. It listens for clients at ``clients``, and for the other server at ``own``.
+    """One server of an active-passive pair with automatic failover. Call ``serve`` to handle requests.
 
-    ``peer`` is where the other server's ``own`` can be reached. Exactly one of the two has ``is_primary=True``: it
-    becomes active first when both are well. ``options`` are for the sockets that listen, ``peer_options`` for the one
-    that connects to the other server.
-
-    It sends no heartbeats while it handles a request, so a handler must be quicker than ``silence_s``.
+    The server sends no heartbeats while it handles a request, so a handler must return within ``Pulse.silence_s``.
     """
 
     def serve(
         self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False, for_s: float | None = None
     ) -> None:
-        """Call ``handle(frames, token)`` for each request while this server is active, until ``stop`` is called.
+        """Handle requests whenever this server is active, until ``stop`` is called.
 
-        Pass the token on to what you write to, and let that refuse a token lower than one that it has seen.
-
-        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
-        method instead.
-
-        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
+        Args:
+            handle: Called as ``handle(request, token)``, and returns the reply. Pass the fencing token to shared
+                resources, which must reject a token that is lower than the highest they have seen.
+            raise_errors: Propagate the handler's exceptions. By default, they are logged and sent as ``HandlerFailed``.
+            for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
@@ -128,7 +138,10 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
     """``BinaryStarServer`` for asyncio. It sends heartbeats as long as the event loop runs."""
 
     async def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
-        """As ``BinaryStarServer.serve``, one request after the other, until it is cancelled."""
+        """Reply to each request with ``handle(request, fencing_token)``, one at a time, until cancelled.
+
+        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        """
         handler = RequestHandler(handle, self._codec, raise_errors)
         while True:
             request = await self._driver.next()
@@ -150,6 +163,17 @@ class _BinaryStarClient(Handle[list[bytes]]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client for a pair of servers.
+
+        Args:
+            endpoints: The ``clients`` addresses of both servers, the primary first.
+            timeout_s: How long each attempt waits for the reply.
+            tries: The maximum number of attempts per request.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         servers = endpoints_of(endpoints)
         if len(servers) != 2:
             raise ConfigurationError(
@@ -175,27 +199,28 @@ class AsyncBinaryStarClient(_BinaryStarClient, AsyncLazyPirateClient):
 
 
 class BinaryStarState(enum.Enum):
-    """What a server does."""
+    """The current role of a server."""
 
-    WAITING = "waiting"  # until it knows whether the other server is active
+    WAITING = "waiting"  # The server does not know yet whether its peer is active.
     ACTIVE = "active"
     PASSIVE = "passive"
 
 
 class ServerStatus(NamedTuple):
-    """What each server publishes. Its ``number`` is new with each change of its state."""
+    """The heartbeat that each server publishes. ``number`` increases with each state change."""
 
     state: BinaryStarState
-    token: int  # the highest that this server knows
+    token: int  # This is the highest fencing token that the sender knows.
     number: int
-    peer_number: int  # of the last status that it has received: an answer to an older status means nothing
+    peer_number: int  # Echoes the peer's latest ``number``, so that the peer can ignore stale responses.
 
 
 _STATUS: Final = struct.Struct(">c3Q")
 _LETTERS: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
 _STATES: Final = {letter: state for state, letter in _LETTERS.items()}
-_CLAIM: Final = struct.Struct(">cQ")  # ``C``, and the number of the status that follows
-HIGHEST: Final = 2**62  # a token above this is garbage, and would leave no room for a later one
+# A claim says that its sender was active before a suspension. It holds ``C`` and the sender's status number.
+_CLAIM: Final = struct.Struct(">cQ")
+HIGHEST: Final = 2**62  # Larger tokens are rejected, so that later tokens cannot overflow.
 
 
 def encode_status(status: ServerStatus) -> list[bytes]:
@@ -203,7 +228,7 @@ def encode_status(status: ServerStatus) -> list[bytes]:
 
 
 def decode_status(frames: Frames) -> ServerStatus | None:
-    """None if the frames are something else."""
+    """Decode a status, or return None if the frames are invalid."""
     if len(frames) != 1 or len(frames[0]) != _STATUS.size:
         return None
     letter, *numbers = _STATUS.unpack(frames[0])
@@ -247,10 +272,10 @@ STATES: Final = StateTable(
 
 
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
-    """One of the two servers. ``started_at_ms`` is the time since the epoch: tokens grow with it, across restarts.
+    """One of the two servers. Tokens derive from the Unix time ``started_at_ms``, so they increase across restarts.
 
-    With ``holds_data`` the active server has what its peer may lack, such as the map of a Clone. If it is suspended,
-    it becomes active again afterwards, unless the peer has taken over meanwhile, even if the peer was suspended too.
+    With ``holds_data``, the active server has data that its peer may lack, such as a Clone's map. After a suspension,
+    even of both servers, that server claims the active role again, unless the peer has taken over.
     """
 
     def __init__(
@@ -264,13 +289,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     ) -> None:
         self.state = STATES.first
         self.refused = 0  # messages that are neither a request nor a status
-        self.dropped = 0  # requests that arrived while this server was not active, or that were too many
-        self.token = 0  # the highest that was seen; while this server is active, its own
+        self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
+        self.token = 0  # This is the highest token seen. An active server uses it as its own.
         self._is_primary = is_primary
         self._started_at_ms = started_at_ms
         self._pulse = setting("pulse", pulse, Pulse())
-        self._max_open = waiting
-        self._open = 0  # requests that have been delivered and not answered
+        self._max_unanswered = waiting
+        self._unanswered = 0
         self._started_at = self.peer_heard_at = self._status_sent_at = 0.0
         self._was_suspended = False
         self._reconnected_at = 0.0
@@ -279,14 +304,15 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._has_reported_conflict = False
         self._holds_data = holds_data
         self._claims = False
-        self._peer_claim = b""  # the last that has arrived
+        self._last_peer_claim = b""
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """From now on the peer has ``silence_s`` to say that it is active."""
         self.state = STATES.first
         self._claims = False
         self._started_at = self.peer_heard_at = self._status_sent_at = now
-        self.token = self._number = self._next_number(now)  # above those of earlier runs: the peer sees it is new
+        # A number above all earlier runs shows the peer that this server has restarted.
+        self.token = self._number = self._next_number(now)
         return self._send_status(now)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
@@ -304,7 +330,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return [*self._send_status(now), *self._reconnect_if_due(now)]
 
     def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """The peer may have given up its connection meanwhile. A socket that only listens would not notice."""
+        """Reconnect after a silence or a suspension, because a SUB socket does not notice a half-open connection."""
         if not self._was_suspended and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
             return []
         self._was_suspended = False
@@ -315,16 +341,16 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._status_sent_at + self._pulse.heartbeat_s
 
     def take_over_if_silent(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """A client asks here. If the peer is silent, this server becomes active."""
+        """Become active if the peer is silent. Call this when a client's request arrives."""
         if self.state is BinaryStarState.ACTIVE or now < self.peer_heard_at + self._pulse.silence_s:
             return []
         return self._change_state(now, BinaryStarEvent.REQUEST)
 
     def is_valid(self, request: BinaryStarRequest) -> bool:
-        """Whether the request's token still counts. If not, the request is dropped."""
+        """Whether the request's token is still current. A stale request is counted as dropped."""
         if self.state is BinaryStarState.ACTIVE and request.token >= self._number:
             return True
-        self._open -= 1
+        self._unanswered -= 1
         self.dropped += 1
         return False
 
@@ -333,14 +359,14 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         effects = self.check_suspended(now)
         if not self.is_valid(request):
             return effects
-        self._open -= 1
+        self._unanswered -= 1
         if type(body) is ErrorReply and not accepts_errors(request.address):
             return []
         return [SendMessage(CLIENTS, [*request.address, *body])]
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
-        """The client asks again."""
-        self._open -= 1
+        """Drop the request, which the client will retry."""
+        self._unanswered -= 1
         return []
 
     def _receive_request(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
@@ -348,16 +374,16 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             self.refused += 1
             return []
         effects = self.take_over_if_silent(now)
-        if self.state is not BinaryStarState.ACTIVE or self._open >= self._max_open:
+        if self.state is not BinaryStarState.ACTIVE or self._unanswered >= self._max_unanswered:
             self.dropped += 1
             return effects
-        self._open += 1
+        self._unanswered += 1
         end = frames.index(b"", 1) + 1
         return [*effects, DeliverItem(BinaryStarRequest(self.token, frames[:end], frames[end:]))]
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         if len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C":
-            self._peer_claim = frames[0]
+            self._last_peer_claim = frames[0]
             return []
         status = decode_status(frames)
         if status is None:
@@ -368,7 +394,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both were suspended while active, and the peer was so last. A new number takes back this server's claim.
+            # Both servers claim the active role, but the peer held it last. A new number withdraws this server's claim.
             self._claims = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)
@@ -377,7 +403,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.token > self.token:
             self.token = status.token
             if self.state is BinaryStarState.ACTIVE and event is None:
-                # The peer was active meanwhile, and what both write to knows its token: this server needs a higher one.
+                # The peer was active meanwhile. Shared resources have seen its token, so this server needs a higher
+                # token.
                 self.token = self._next_number(now)
         return self._change_state(now, event) if event is not None else []
 
@@ -395,7 +422,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return BinaryStarEvent.PEER_YIELDS if yields else None
 
     def _is_claimed_by(self, peer: ServerStatus) -> bool:
-        return self._peer_claim == _CLAIM.pack(b"C", peer.number)
+        return self._last_peer_claim == _CLAIM.pack(b"C", peer.number)
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
         """Both servers were started in the same role.
@@ -417,14 +444,14 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         )
 
     def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """A server that sent nothing for ``silence_s`` may have been replaced: it asks before it is active again."""
+        """Detect that this server sent nothing for ``silence_s``, and step down: the peer may have taken over."""
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
         self.peer_heard_at = now
         self._was_suspended = True
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
-        self._number = self._next_number(now)  # so that a status that waits in the socket does not count as an answer
+        self._number = self._next_number(now)  # The new number invalidates responses that are still queued.
         return self._send_status(now)
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
@@ -438,12 +465,12 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now
         status = ServerStatus(self.state, self.token, self._number, self._peer_number)
-        # A message of its own, since servers of earlier versions would refuse a status that had it.
+        # The claim is a separate message, because earlier versions would reject a status with an extra field.
         claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._claims else []
         return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
 
     def _next_number(self, now: float) -> int:
-        """Above all that were seen. The primary's numbers are even, the other server's odd."""
+        """Return a number above all numbers seen so far: even on the primary, and odd on the backup."""
         elapsed_ms = int((now - self._started_at) * 1000)
         number = max(self._started_at_ms + elapsed_ms, self._number + 1, self.token + 1)
         parity = 0 if self._is_primary else 1

@@ -1,4 +1,4 @@
-"""Black Box: one subscriber that shares its messages out to several workers (docs/patterns/black-box.md).
+"""Black Box: one subscriber that shards its messages across several workers (docs/patterns/black-box.md).
 
 The reader does nothing but read, as fast as messages arrive. Each worker gets topics of its own.
 (P. Hintjens, The ZeroMQ Guide, chapter 5, "High-Speed Subscribers".)
@@ -40,6 +40,17 @@ class _BlackBoxReader(NamedListener):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a reader.
+
+        Args:
+            publishers: The address of a PUB socket, or a list of addresses.
+            workers: One listening address for each worker's PULL socket.
+            topics: The topic prefixes to subscribe to. The default matches every topic.
+            waiting: The maximum number of queued messages per worker. Further messages are dropped.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ options for the SUB socket.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         workers = endpoints_of(workers)
         self._machine = BlackBoxMachine(len(workers))
         configs = {
@@ -58,11 +69,7 @@ class _BlackBoxReader(NamedListener):
 
 @exported_from("zmesh.patterns")
 class BlackBoxReader(_BlackBoxReader, BlockingService[None]):
-    """Subscribes to the ``publishers``, one or several, and listens at an endpoint for each of the ``workers``.
-
-    Workers are PULL sockets. For each of them up to ``waiting`` messages are queued; what exceeds them is dropped.
-    ``options`` are for the socket that subscribes.
-    """
+    """Shards a subscription by topic across several workers. Call ``run`` to forward messages."""
 
 
 @exported_from("zmesh.patterns")

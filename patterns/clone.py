@@ -4,9 +4,9 @@ A client gets a snapshot, then follows the numbered updates. Its own changes go 
 publishes them. Two servers can be a pair: one serves, and the other has a copy and takes over, as a Binary Star
 decides. (rfc.zeromq.org/spec/12, 12/CHP, P. Hintjens.)
 
-Three additions to the protocol are invisible to peers that do not know them. A client subscribes to a private topic,
-which a server of ours answers once the subscription is in force. The other server of a pair asks for keys' lifetimes
-too. And a change has a UUID, by which the server knows it again.
+There are three backward-compatible extensions. A client subscribes to a private topic, on which a zmesh server confirms
+the subscription. A standby server also requests the keys' lifetimes. Finally, the server deduplicates changes by their
+UUID.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0
-MAX_KEYS: Final = 100_000  # a client takes a second or more to load so many
-MAX_QUEUED_UPDATES: Final = 100_000  # for each slow client; it misses what exceeds them, and loads a new snapshot
+MAX_KEYS: Final = 100_000  # A client needs at least a second to load this many keys.
+# A client that falls further behind than this loses updates, and loads a new snapshot.
+MAX_QUEUED_UPDATES: Final = 100_000
 
 # The names of a server's sockets. They listen on three ports in a row.
 SNAPSHOTS: Final = "snapshots"
@@ -65,8 +66,10 @@ CHANGES: Final = "changes"
 class Changed(NamedTuple):
     """A key that has changed, with its present value; None if the key was deleted."""
 
-    key: bytes  # as it was set
-    value: Any  # bytes, or with a codec a value; None if the key was deleted
+    key: bytes
+    """The key that was set or deleted."""
+    value: Any
+    """The current value (bytes, unless the client has a codec), or None if the key was deleted."""
 
 
 class _CloneClient(Handle[bool]):
@@ -83,6 +86,19 @@ class _CloneClient(Handle[bool]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client, which replicates the map from the first server that responds.
+
+        Args:
+            servers: The address of the server, or the addresses of a pair.
+            subtree: Only keys with this prefix are replicated.
+            pulse: The heartbeat interval and timeout.
+            timeout_s: How long a call waits for a server before it raises ``RequestTimeout``.
+            refresh_s: The interval at which the client loads a new snapshot.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         identity = secrets.token_bytes(IDENTITY_BYTES)
         servers = endpoints_of(servers)
         check_frames([subtree])
@@ -112,13 +128,16 @@ class _CloneClient(Handle[bool]):
 
 @exported_from("zmesh.patterns")
 class CloneClient(_CloneClient, PollableHandle[bool]):
-    """A copy of the map, or of the keys that begin with ``subtree``, from the first of ``servers`` that answers.
+    """A local replica of a ``CloneServer``'s key-value map.
 
-    A call waits for a server for ``timeout_s`` at most, and then raises ``RequestTimeout``.
+    Example::
+
+        with CloneClient("tcp://127.0.0.1:5556") as prices:
+            prices.set(b"cod", b"7")
     """
 
     def get(self, key: bytes) -> Any:
-        """The value in this client's copy, or None. Only the first call may wait, until the copy is complete."""
+        """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
         self._wait_until_complete()
         return self._value_of(key)
@@ -129,10 +148,15 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         return self._all_values()
 
     def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
-        """Set a key for all clients, and wait until the server has published the change.
+        """Set a key for all clients, and wait until the server confirms. A failover may apply the change twice.
 
-        The server deletes the key after ``lifetime_s``. An empty value deletes it at once. If a server fails in
-        between, the change may be made twice.
+        Args:
+            key: The key, which must start with the client's ``subtree``.
+            value: Bytes, or a value for the codec. Without a codec, ``b""`` deletes the key.
+            lifetime_s: The server deletes the key after this many seconds.
+
+        Raises:
+            RequestTimeout: No confirmation arrived. The change may or may not have been applied.
         """
         self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
 
@@ -146,7 +170,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
             return None
         try:
-            while not self._machine.changed:  # one thread is told of several
+            while not self._machine.changed:  # One notification can cover several changed keys.
                 if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                     return None
             return self._take_changed()
@@ -164,7 +188,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
     """``CloneClient`` for asyncio. The copy is kept up to date whenever the event loop runs."""
 
     async def get(self, key: bytes) -> Any:
-        """The value in this client's copy, or None. Only the first call may wait, until the copy is complete."""
+        """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
         check_frames([key])
         await self._wait_until_complete()
         return self._value_of(key)
@@ -175,7 +199,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
         return self._all_values()
 
     async def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
-        """As ``CloneClient.set``."""
+        """Set a key for all clients, optionally for only ``lifetime_s``. Raises ``RequestTimeout`` if unconfirmed."""
         await self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
 
     async def delete(self, key: bytes) -> None:
@@ -184,7 +208,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
 
     async def receive(self) -> Changed:
         """The next key that has changed, with its present value."""
-        async with self._driver.lock:  # one task is told of several
+        async with self._driver.lock:  # One notification can cover several changed keys.
             while not self._machine.changed:
                 await self._driver.next()
             return self._take_changed()
@@ -208,6 +232,19 @@ class _CloneServer(Handle[Any]):
         peer_options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a server.
+
+        Args:
+            endpoint: The TCP address at which to listen. The next two ports are also used, or three in a pair.
+            peer: The other server's ``endpoint``, if this server is one of a failover pair.
+            is_primary: Whether this server becomes active first. Set it on exactly one server of a pair.
+            pulse: The heartbeat interval and timeout.
+            max_keys: The maximum number of keys. Changes that would add more keys are dropped.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ options for the listening sockets.
+            peer_options: ZeroMQ options for the sockets that connect to ``peer``.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         pulse = setting("pulse", pulse, Pulse())
         server = CloneServerMachine(heartbeat_s=pulse.heartbeat_s, max_keys=max_keys)
         configs = _server_sockets(endpoint, max_frame_bytes, options)
@@ -226,11 +263,7 @@ class _CloneServer(Handle[Any]):
 
 @exported_from("zmesh.patterns")
 class CloneServer(_CloneServer, BlockingService[Any]):
-    """Keeps the map in memory, and listens at ``endpoint`` and on the next two ports. ``run`` serves.
-
-    Two servers that name each other as ``peer`` are a pair, and use a fourth port. One of them has ``is_primary=True``.
-    ``peer_options`` are for the sockets that connect to the other one.
-    """
+    """Keeps a key-value map in memory, and replicates it to every ``CloneClient``. Call ``run`` to serve."""
 
 
 @exported_from("zmesh.patterns")
@@ -258,7 +291,7 @@ def _server_sockets(endpoint: str, max_frame_bytes: int, options: Options | None
             zmq.ROUTER,
             bind=[snapshots],
             options=options,
-            defaults={zmq.SNDHWM: 0},  # no limit, which would cut snapshots short
+            defaults={zmq.SNDHWM: 0},  # A limit would truncate snapshots.
             max_frame_bytes=max_frame_bytes,
         ),
         UPDATES: SocketConfig(
@@ -270,7 +303,7 @@ def _server_sockets(endpoint: str, max_frame_bytes: int, options: Options | None
     }
 
 
-# A client has three sockets for each of its servers, which it knows by numbers.
+# A client has three sockets per server. Their names include the server's index.
 
 
 def snapshot_socket(server: int) -> str:
@@ -309,15 +342,16 @@ def _client_sockets(
 ICANHAZ: Final = b"ICANHAZ?"  # a client wants a snapshot
 KTHXBAI: Final = b"KTHXBAI"  # the end of a snapshot
 HUGZ: Final = b"HUGZ"  # a heartbeat
-WITH_PROPERTIES: Final = b"properties"  # in ICANHAZ, from the other server of a pair
-PRIVATE: Final = b"\xff"  # begins a client's private topic, followed by its identity; no key in UTF-8 begins so
+WITH_PROPERTIES: Final = b"properties"  # A standby adds this frame to ICANHAZ to get the keys' lifetimes.
+# A client's private topic is this byte and its identity. No UTF-8 key starts with this byte.
+PRIVATE: Final = b"\xff"
 IDENTITY_BYTES: Final = 16
 _NUMBER: Final = struct.Struct(">Q")
-HIGHEST: Final = 2**62  # no map has changed so often: an update with such a number is garbage
+HIGHEST: Final = 2**62  # Sequence numbers never get this high, so such an update is invalid.
 
 
 class Update(NamedTuple):
-    """A key's new value, or without a value its deletion. Updates, snapshots and changes all consist of these."""
+    """The message format of updates, snapshots and changes. An empty value means that the key is deleted."""
 
     key: bytes
     number: int = 0
@@ -331,7 +365,7 @@ def encode_update(update: Update) -> list[bytes]:
 
 
 def decode_update(frames: Frames) -> Update | None:
-    """None if the frames are something else."""
+    """Decode an update, or return None if the frames are invalid."""
     if len(frames) != 5 or len(frames[1]) != _NUMBER.size or not frames[0]:
         return None
     (number,) = _NUMBER.unpack(frames[1])
@@ -339,7 +373,7 @@ def decode_update(frames: Frames) -> Update | None:
 
 
 def encode_lifetime(seconds: float | None) -> bytes:
-    """The property ``ttl``. It is a whole number where possible, because other programs may not read any other."""
+    """Encode the ``ttl`` property, as an integer where possible, because other implementations may require that."""
     return b"" if seconds is None else f"ttl={seconds:.9g}\n".encode()
 
 
@@ -359,8 +393,8 @@ def decode_lifetime(properties: bytes) -> float | None:
 
 
 class CloneClientState(enum.Enum):
-    LOADING = "loading"  # a snapshot
-    FOLLOWING = "following"  # the updates
+    LOADING = "loading"  # The client is loading a snapshot.
+    FOLLOWING = "following"  # The client is applying live updates.
 
 
 class CloneClientEvent(enum.Enum):
@@ -385,7 +419,7 @@ MAX_CHANGE_DELAY_S: Final = 120.0  # how long large incoming updates can keep a 
 
 
 class _OpenChange:
-    """A change of this client's that has not come back among the updates yet."""
+    """A change that this client has sent, and that the server has not published yet."""
 
     __slots__ = ("began_at", "give_up_at", "resend_at", "ticket", "tries", "update")
 
@@ -399,11 +433,10 @@ class _OpenChange:
 
 
 class CloneClientMachine(PatternMachine[bool]):
-    """Keeps a copy in ``values``. It delivers True when ``changed`` was empty and is not any more, and for calls.
+    """Keeps a replica in ``values``. Delivers True when a call completes, or when ``changed`` becomes non-empty.
 
-    It loads a new snapshot after it has reconnected, when an update's number is missing, and after ``refresh_s``.
-    ``identity`` is 16 random bytes. With ``is_standby`` it is the other server of a pair, and learns keys' lifetimes
-    too.
+    The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. ``identity``
+    is 16 random bytes. With ``is_standby``, the client belongs to a pair's passive server, and also tracks lifetimes.
     """
 
     def __init__(
@@ -420,10 +453,10 @@ class CloneClientMachine(PatternMachine[bool]):
     ) -> None:
         self.state = STATES.first
         self.values: dict[bytes, bytes] = {}
-        self.expires_at: dict[bytes, float] = {}  # only a standby knows them
+        self.expires_at: dict[bytes, float] = {}  # Only a standby tracks expiry times.
         self.changed: dict[bytes, None] = {}  # keys whose change the user has not seen
-        self.number = 0  # of the last update
-        self.is_complete = False  # whether it ever had a whole snapshot
+        self.number = 0  # This is the sequence number of the last update.
+        self.is_complete = False  # True once a full snapshot has been loaded.
         self.refused = 0
         self._servers = servers
         self._server = 0
@@ -435,14 +468,15 @@ class CloneClientMachine(PatternMachine[bool]):
         self._refresh_s = refresh_s
         self._is_standby = is_standby
         self._snapshot: dict[bytes, Update] = {}
-        self._early_updates: list[Update] = []  # those that arrived before the snapshot was complete
+        self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
         self._asked_at = self._repeat_at = self._silent_at = self._refresh_at = 0.0
         self._resend_at = math.inf
-        self._waiting: dict[int, float] = {}  # calls that wait for the first snapshot, and until when
+        # This maps the ticket of each call that waits for the first snapshot to its deadline.
+        self._waiting: dict[int, float] = {}
         self._changes: dict[bytes, _OpenChange] = {}
 
     def start(self, now: float) -> list[Effect[bool]]:
-        """Load a snapshot from the first server; what was known before no longer counts."""
+        """Mark the replica as incomplete, and request a snapshot."""
         self.state = STATES.first
         self.is_complete = False
         return self._load(now)
@@ -461,7 +495,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return [self._send(now, change)]
 
     def cancel(self, now: float, ticket: int) -> list[Effect[bool]]:
-        """Nobody waits any more. A change may be made all the same."""
+        """Forget a cancelled call. The server may still apply its change."""
         self._waiting.pop(ticket, None)
         self._changes = {uuid: change for uuid, change in self._changes.items() if change.ticket != ticket}
         return []
@@ -486,7 +520,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return self._receive_update(now, update) if socket == update_socket(self._server) else []
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Asking or sending again would only queue a copy behind the message that is in transit."""
+        """Postpone retries, which would only queue a duplicate behind the message in transit."""
         if progress.socket not in (name(self._server) for name in (snapshot_socket, update_socket, change_socket)):
             return
         self._silent_at = now + self._pulse.silence_s
@@ -499,11 +533,11 @@ class CloneClientMachine(PatternMachine[bool]):
                 change.give_up_at = now + self._timeout_s
 
     def backlog_bytes(self, socket: str) -> float:
-        """A snapshot is as large as the map, which the client holds anyway."""
+        """Do not limit snapshots: they are only as large as the map, which the client holds anyway."""
         return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
-        """Updates are lost. With a subtree, their numbers would not show that."""
+        """Reload after updates were dropped. A client with a subtree cannot detect the gap from sequence numbers."""
         return self._reload(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
@@ -551,7 +585,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return [self._request_snapshot()]
 
     def _request_snapshot(self) -> SendMessage:
-        """This is repeated, because a passive server only takes over when a client asks."""
+        """Build the snapshot request. The client repeats it, because only a request triggers a failover."""
         properties = [WITH_PROPERTIES] if self._is_standby else []
         return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
 
@@ -589,7 +623,7 @@ class CloneClientMachine(PatternMachine[bool]):
     # -- updates -------------------------------------------------------------------------------------------------------
 
     def _receive_update(self, now: float, update: Update) -> list[Effect[bool]]:
-        if update.key[:1] == PRIVATE:  # the subscription has just come into force: earlier updates may be missing
+        if update.key[:1] == PRIVATE:  # The subscription has just become active, so updates may be missing.
             return self._reload(now) if update.key == self._private else []
         if self.state is CloneClientState.LOADING:
             if update.key != HUGZ:
@@ -633,7 +667,7 @@ class CloneClientMachine(PatternMachine[bool]):
     # -- this client's changes -----------------------------------------------------------------------------------------
 
     def _send(self, now: float, change: _OpenChange) -> SendMessage:
-        """Each time it waits longer before it sends the change again, so that a busy server does not get busier."""
+        """Send a change, and schedule its retry with exponential backoff to spare a busy server."""
         change.tries += 1
         pause_s = Backoff(self._pulse.heartbeat_s, self._pulse.silence_s).pause_s(change.tries, self._random)
         change.resend_at = now + pause_s
@@ -664,8 +698,9 @@ class CloneClientMachine(PatternMachine[bool]):
 # -- the server's machine ----------------------------------------------------------------------------------------------
 
 HEARTBEAT_S: Final = 1.0
-SNAPSHOT_PAGE: Final = 2000  # keys of a snapshot that are sent before others get their turn: about 20 ms
-MAX_REMEMBERED: Final = 10_000  # changes that the server recognizes when a client sends them again
+# The server sends this many keys of a snapshot, which takes about 20 ms, before it serves other clients.
+SNAPSHOT_PAGE: Final = 2000
+MAX_REMEMBERED: Final = 10_000  # The server deduplicates this many recent changes.
 
 
 class CloneServerMachine(PatternMachine[Any]):
@@ -680,9 +715,10 @@ class CloneServerMachine(PatternMachine[Any]):
         self._max_keys = max_keys
         self.values: dict[bytes, bytes] = {}
         self._expires_at: dict[bytes, float] = {}
-        self._expiries: list[tuple[float, bytes]] = []  # a heap; entries that ``_expires_at`` contradicts are void
+        # This is a heap. Entries that disagree with ``_expires_at`` are stale, and are skipped.
+        self._expiries: list[tuple[float, bytes]] = []
         self._applied: OrderedDict[bytes, None] = OrderedDict()  # the UUIDs of changes
-        self._snapshots: dict[bytes, Iterator[SendMessage]] = {}  # what is left to send, by client
+        self._snapshots: dict[bytes, Iterator[SendMessage]] = {}  # Holds the unsent rest of each client's snapshot.
         self._number = 0
         self._heartbeat_at = 0.0
 
@@ -696,7 +732,8 @@ class CloneServerMachine(PatternMachine[Any]):
         self._expires_at = dict(expires_at)
         self._expiries = [(at, key) for key, at in expires_at.items()]
         heapq.heapify(self._expiries)
-        self._number = max(self._number, number) + 1  # clients that followed the other server notice a missing number
+        # Skip a number, so that the other server's clients see a gap and reload.
+        self._number = max(self._number, number) + 1
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         if socket == SNAPSHOTS:
@@ -728,7 +765,7 @@ class CloneServerMachine(PatternMachine[Any]):
 
     def next_deadline(self) -> float:
         if self._snapshots:
-            return 0.0  # continue with them at once
+            return 0.0  # Send the next page of each snapshot immediately.
         return min(self._heartbeat_at, self._expiries[0][0] if self._expiries else math.inf)
 
     def _start_snapshot(self, now: float, frames: Frames) -> list[Effect[Any]]:
@@ -799,7 +836,8 @@ class CloneServerMachine(PatternMachine[Any]):
 
 # -- the machine of a server that has a peer ---------------------------------------------------------------------------
 
-UNCONFIRMED_S: Final = 1.0  # an active server that still publishes this long after a change has applied or dropped it
+# If the active server still publishes this long after a change, it has either applied or dropped the change.
+UNCONFIRMED_S: Final = 1.0
 
 
 class _PendingChanges:
@@ -853,7 +891,7 @@ class _PendingChanges:
 
 
 class ClonePairMachine(PatternMachine[Any]):
-    """One of a pair. While ``star`` is active, ``server`` serves clients; else ``client`` copies the other's map."""
+    """One server of a pair. It runs ``server`` while ``star`` is active, and otherwise replicates with ``client``."""
 
     def __init__(self, server: CloneServerMachine, star: BinaryStarMachine, client: CloneClientMachine) -> None:
         self.server = server
@@ -879,8 +917,7 @@ class ClonePairMachine(PatternMachine[Any]):
             self._track_pending(now, socket, frames)
         if socket not in (SNAPSHOTS, UPDATES, CHANGES):
             return [*effects, *([] if self.is_active else self.client.receive(now, socket, frames))]
-        # A passive server without a copy must not take over: it would serve an empty map, and clients would delete
-        # theirs.
+        # A passive server without a replica must not take over, or its empty map would erase the clients' replicas.
         may_take_over = self.star.state is not BinaryStarState.PASSIVE or self.client.is_complete
         is_from_client = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
         if is_from_client and may_take_over:
@@ -919,7 +956,7 @@ class ClonePairMachine(PatternMachine[Any]):
             self._pending.clear()
 
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:
-        """Begin or stop to serve if the star's state has changed. This follows each of its inputs."""
+        """Start or stop serving if the Binary Star's state has changed. Call this after each input to ``star``."""
         if self.is_active == self._was_active:
             return effects
         self._was_active = self.is_active

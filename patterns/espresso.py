@@ -35,7 +35,7 @@ class _EspressoProxy(NamedListener):
         publisher_options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        verbose: Options = {zmq.XPUB_VERBOSER: 1}  # a last-value cache has to hear of each late subscriber
+        verbose: Options = {zmq.XPUB_VERBOSER: 1}  # A last-value cache upstream must see every subscription.
         configs = {
             PUBLISHERS: SocketConfig(zmq.XSUB, publishers, options=publisher_options, max_frame_bytes=max_frame_bytes),
             SUBSCRIBERS: SocketConfig(
@@ -68,7 +68,7 @@ class EspressoMachine(PatternMachine[None]):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket == PUBLISHERS:
             return [SendMessage(SUBSCRIBERS, frames), SendMessage(TAP, frames)]
-        if len(frames) != 1 or frames[0][:1] not in (b"\0", b"\1"):  # the end of a subscription, or a new one
+        if len(frames) != 1 or frames[0][:1] not in (b"\0", b"\1"):  # The byte 0 unsubscribes, and 1 subscribes.
             self.refused += 1
             return []
         return [SendMessage(PUBLISHERS, frames), SendMessage(TAP, frames)]

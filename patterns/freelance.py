@@ -57,6 +57,19 @@ class _FreelanceClient(Handle[list[bytes]]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client for several equivalent servers.
+
+        Args:
+            endpoints: The servers' addresses, in order of preference.
+            timeout_s: How long each attempt waits for the reply.
+            tries: The maximum number of attempts per request.
+            at_once: How many servers each attempt is sent to. The first reply wins.
+            pulse: The heartbeat interval and timeout.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         servers = endpoints_of(endpoints)
         self._machine = FreelanceClientMachine(servers, timeout_s=timeout_s, tries=tries, at_once=at_once, pulse=pulse)
         self._codec = codec_of(codec, max_frame_bytes)
@@ -75,33 +88,37 @@ class _FreelanceClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
-    """A client that fails over between equivalent servers.
+    """A client that uses the first server that answers pings, and fails over to the next after a timeout.
 
-    It uses the first of ``endpoints`` whose server answers pings, and retries on the next one after a timeout. It makes
-    up to ``tries`` attempts, and ``timeout_s`` applies to each one. Each attempt goes to ``at_once`` servers, and the
-    first reply wins.
+    Example::
+
+        with FreelanceClient(["tcp://one:5555", "tcp://two:5555"]) as client:
+            (reply,) = client.request(b"hello")
     """
 
     def request(self, *frames: Any) -> Body:
-        """Send a request, and return the frames of the reply. With a ``codec``, each of them is one value.
+        """Send a request, and return the reply's frames. With a ``codec``, the request and the reply are single values.
 
-        The request must be idempotent, because several servers may execute it. Raises ``RequestTimeout`` if no attempt
-        is answered, and ``HandlerFailed`` if the handler of every server that was asked has failed.
+        The request must be idempotent, because several servers may execute it.
+
+        Raises:
+            RequestTimeout: No attempt was answered.
+            HandlerFailed: The handler failed on every server that was asked.
         """
         return self._codec.decode(self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 @exported_from("zmesh.patterns")
 class AsyncFreelanceClient(_FreelanceClient, AsyncHandle[list[bytes]]):
-    """``FreelanceClient`` for asyncio. Any number of tasks can ask at the same time."""
+    """``FreelanceClient`` for asyncio. Any number of tasks can send requests concurrently."""
 
     async def request(self, *frames: Any) -> Body:
-        """The answer's frames; as ``FreelanceClient.request``."""
+        """Send an idempotent request, and return the reply. Raises ``RequestTimeout`` or ``HandlerFailed``."""
         return self._codec.decode(await self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 class FreelanceRequest(NamedTuple):
-    """A request as its server gets it. ``control`` is the client's, and goes back unchanged."""
+    """A request on the server. ``control`` is the client's correlation id, which the reply echoes."""
 
     routing_id: bytes
     control: bytes
@@ -122,6 +139,17 @@ class _FreelanceServer(Listener[FreelanceRequest]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a server.
+
+        Args:
+            endpoint: The address at which to listen.
+            public_endpoint: The address that clients use, if it differs. Only clients with a ROUTER socket need it.
+            waiting: The maximum number of unanswered requests. Further requests are dropped.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         check_counts(waiting=waiting)
         endpoint, public_endpoint = endpoints_of([endpoint, public_endpoint])
         self._machine = FreelanceServerMachine(waiting)
@@ -130,7 +158,8 @@ class _FreelanceServer(Listener[FreelanceRequest]):
             zmq.ROUTER,
             bind=[endpoint],
             options=options,
-            defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},  # other clients know the server by it
+            # Clients that follow the specification address the server by this routing id.
+            defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},
             max_frame_bytes=max_frame_bytes,
             gives_views=self._codec.has_values,
         )
@@ -139,19 +168,16 @@ class _FreelanceServer(Listener[FreelanceRequest]):
 
 @exported_from("zmesh.patterns")
 class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
-    """One of several servers that do the same. While ``handle`` runs it answers no pings: see ``silence_s``.
-
-    ``public_endpoint`` is the address by which clients know the server, if that is not ``endpoint``. Only clients that
-    use routing ids, as the specification's do, need it.
-    """
+    """One of several equivalent servers. Handlers block pings, so they must return within ``Pulse.silence_s``."""
 
     def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
-        """Handle one request after the other, until ``stop`` is called.
+        """Handle requests one at a time, until ``stop`` is called.
 
-        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
-        method instead, and the client asks another server.
-
-        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
+        Args:
+            handle: Takes the request's frames (or value, with a codec), and returns the reply.
+            raise_errors: Propagate the handler's exceptions, so that the client tries another server. By default, they
+                are logged and sent as ``HandlerFailed``.
+            for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
@@ -165,7 +191,10 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
     """``FreelanceServer`` for asyncio. It answers pings as long as the event loop runs."""
 
     async def serve(self, handle: Callable[[Body], Body], *, at_once: int = 100, raise_errors: bool = False) -> None:
-        """As ``FreelanceServer.serve``, for up to ``at_once`` requests at a time, until it is cancelled."""
+        """Reply to each request with ``handle(request)``, up to ``at_once`` concurrently, until cancelled.
+
+        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        """
         check_counts(at_once=at_once)
         handler = RequestHandler(handle, self._codec, raise_errors)
 
@@ -176,7 +205,7 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
                     frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
 
-        # No TaskGroup: that would continue without a task whose ``handle`` has raised CancelledError.
+        # A TaskGroup would silently lose a task whose ``handle`` raises CancelledError.
         handlers = [asyncio.create_task(serve_one_by_one()) for _ in range(at_once)]
         try:
             await asyncio.gather(*handlers)
@@ -215,16 +244,16 @@ STATES: Final = StateTable(
 class _KnownServer:
     def __init__(self) -> None:
         self.state = STATES.first
-        self.pinged_at: float | None = None  # the first ping since it last sent something
-        self.answered_sent_at = 0.0  # of the latest request that it has answered
+        self.pinged_at: float | None = None  # This is the time of the oldest unanswered ping.
+        self.answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
 
 class _OpenRequest(MultiplexedRequest):
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
         super().__init__(ticket, frames, tries)
-        self.asked: dict[str, None] = {}  # servers that work on it now
-        self.tried: dict[str, None] = {}  # servers that have had it
-        self.failure: ReportError | None = None  # of one server, while others work on it
+        self.asked: dict[str, None] = {}  # These servers are working on the current attempt.
+        self.tried: dict[str, None] = {}  # These servers have already been sent the request.
+        self.failure: ReportError | None = None  # One server's error is held while others may still succeed.
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
@@ -243,13 +272,14 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         check_counts(tries=tries, at_once=at_once)
         if not endpoints:
             raise ConfigurationError("endpoints must contain at least one server")
-        self.refused = 0  # messages that answer nothing; mostly further answers to a request that has one
+        self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
         self._servers = {endpoint: _KnownServer() for endpoint in endpoints}
         self._timeout_s = timeout_s
         self._tries = tries
         self._at_once = at_once
         self._pulse = setting("pulse", pulse, Pulse())
-        self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()  # by number; the next to retry comes first
+        # Requests are keyed by number, and ordered by retry time.
+        self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()
         self._last_number = 0
         self._ping_at = 0.0
 
@@ -301,7 +331,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return [*effects, outcome]
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Pings and their answers wait behind a large message too."""
+        """Postpone the timeouts of requests and pings that are queued behind a large message."""
         server = self._servers[progress.socket]
         asked = {number: request for number, request in self._requests.items() if progress.socket in request.asked}
         delayed = delayed_requests(asked, progress, server.answered_sent_at)
@@ -346,7 +376,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return self._send(number, request)
 
     def _send(self, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        """Prefer servers that have not had the request. If no server is present, it waits for the first that is."""
+        """Send the request, preferably to untried servers. If no server is reachable, the request stays queued."""
         present = self.present()
         untried = [endpoint for endpoint in present if endpoint not in request.tried] if request.tried else present
         chosen = untried[: self._at_once]
@@ -376,8 +406,8 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     def __init__(self, waiting: int) -> None:
         self.refused = 0  # messages that are neither a ping nor a request
         self.dropped = 0
-        self._max_open = waiting
-        self._open = 0
+        self._max_unanswered = waiting
+        self._unanswered = 0
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[FreelanceRequest]]:
         if len(frames) == 2 and frames[1] == PING:
@@ -385,20 +415,20 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
         if len(frames) < 3:
             self.refused += 1
             return []
-        if self._open >= self._max_open:
+        if self._unanswered >= self._max_unanswered:
             self.dropped += 1
             return []
-        self._open += 1
+        self._unanswered += 1
         return [DeliverItem(FreelanceRequest(frames[0], frames[1], frames[2:]))]
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
         """Answer a request. Each must be answered or abandoned once."""
-        self._open -= 1
+        self._unanswered -= 1
         if type(body) is ErrorReply and not accepts_errors([request.control]):
             return []
         return [SendMessage(CLIENTS, [request.routing_id, request.control, *body])]
 
     def abandon(self, now: float, item: FreelanceRequest) -> list[Effect[FreelanceRequest]]:
-        """The client asks another server."""
-        self._open -= 1
+        """Drop the request, which the client will retry on another server."""
+        self._unanswered -= 1
         return []

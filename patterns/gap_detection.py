@@ -1,7 +1,7 @@
-"""Gap detection: publishing with numbers, so that subscribers notice what they miss (docs/patterns/gap-detection.md).
+"""Gap detection: publish/subscribe with sequence numbers and retransmission (docs/patterns/gap-detection.md).
 
-The publisher numbers the messages of each topic and keeps the last ones. A subscriber asks for those that are missing,
-and says how many are lost for good.
+The publisher numbers the messages of each topic, and keeps the most recent messages. A subscriber requests missing
+messages again, and reports how many cannot be recovered.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 KEPT_BYTES: Final = 16 * 1024 * 1024
 HEARTBEAT_S: Final = 1.0
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-MAX_QUEUED: Final = 10_000  # messages for a slow subscriber; it misses what exceeds them, and asks for it later
+# Messages beyond this queue length are dropped for a slow subscriber, which requests them again later.
+MAX_QUEUED: Final = 10_000
 
 # The names of the publisher's socket, and of the subscriber's.
 SUBSCRIBERS: Final = "subscribers"
@@ -59,10 +60,12 @@ PUBLISHER: Final = "publisher"
 
 @exported_from("zmesh.patterns")
 class Published(NamedTuple):
-    """A message."""
+    """A message that a ``NumberedSubscriber`` has received."""
 
-    topic: bytes  # its topic
-    frames: Frames  # what was published under it
+    topic: bytes
+    """The topic that the message was published to."""
+    frames: Frames
+    """The message's frames. With a codec, the only element is the decoded value."""
 
     @property
     def value(self) -> Any:
@@ -71,16 +74,18 @@ class Published(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Of all frames together. It has no meaning for a value."""
+        """The total size of the frames. Do not use this property with a codec."""
         return sum(map(len, self.frames))
 
 
 @exported_from("zmesh.patterns")
 class Missed(NamedTuple):
-    """A number of lost messages on one topic. The number is None if it is unknown, after a restart of the publisher."""
+    """Reports that messages of one topic are permanently lost."""
 
-    topic: bytes  # whose messages are lost
-    messages: int | None  # how many, or None
+    topic: bytes
+    """The topic of the lost messages."""
+    messages: int | None
+    """The number of lost messages, or None if it is unknown, as after a restart of the publisher."""
 
 
 class _NumberedPublisher(Listener[None]):
@@ -98,6 +103,18 @@ class _NumberedPublisher(Listener[None]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a publisher.
+
+        Args:
+            endpoint: The address at which to listen for subscribers.
+            keeps_last: Whether a new subscriber first gets the last message of each topic.
+            kept_bytes: The size of the buffer of recent messages for retransmission.
+            heartbeat_s: The interval between two heartbeats.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = NumberedPublisherMachine(
             secrets.randbits(64), keeps_last=keeps_last, kept_bytes=kept_bytes, heartbeat_s=heartbeat_s
         )
@@ -107,16 +124,24 @@ class _NumberedPublisher(Listener[None]):
 
 @exported_from("zmesh.patterns")
 class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
-    """Publishes, and sends again what subscribers have missed, from the last ``kept_bytes`` of messages.
+    """A publisher that numbers its messages, and retransmits the messages that subscribers miss.
 
-    It answers subscribers only during ``publish`` and ``run``, so call ``run(for_s)`` where you would sleep. With
-    ``keeps_last``, late subscribers get the last message of each topic first.
+    Subscribers are served only during ``publish`` and ``run``, so call ``run(for_s)`` instead of sleeping.
+
+    Example::
+
+        with NumberedPublisher("tcp://*:5556") as publisher:
+            publisher.publish(b"news", b"hello")
+            publisher.run(1.0)
     """
 
     def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
-        """Send a message to all who subscribe to the topic, or to a prefix of it.
+        """Send a message without blocking.
 
-        With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
+        Args:
+            topic: The message goes to the subscribers of this topic, or of a prefix of it.
+            frames: Bytes or other buffers. With a codec, pass one value.
+            copy: If false, a large array or memoryview is not copied, and you must not change it afterwards.
         """
         self._driver.catch_up()
         self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
@@ -127,7 +152,7 @@ class AsyncNumberedPublisher(_NumberedPublisher, AsyncHandle[None]):
     """``NumberedPublisher`` for asyncio. It answers subscribers whenever the event loop runs."""
 
     def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
-        """As ``NumberedPublisher.publish``. It never waits."""
+        """Send frames, or a codec's value, without blocking. With ``copy=False``, never change the buffers again."""
         self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
 
 
@@ -152,6 +177,20 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Subscribe to one or several publishers.
+
+        Args:
+            endpoint: The address of a ``NumberedPublisher`` or a ``LastValueCache``, or a list of addresses.
+            prefixes: The topic prefixes to subscribe to. The default matches every topic.
+            newest: Whether to keep only the newest unread message per topic and publisher.
+            from_first: Whether to also receive earlier messages that the publisher still has.
+            pulse: The heartbeat interval and timeout.
+            window_bytes: The size limit of the unread messages of each topic.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         endpoints = endpoints_of(endpoint)
         if not endpoints:
             raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
@@ -174,7 +213,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         self._drive(self._machine, configs, context)
 
     def _decode(self, item: Published | Missed) -> Published | Missed:
-        """A message that the codec rejects is lost."""
+        """Decode a message's value. A message that the codec rejects is reported as ``Missed``."""
         if isinstance(item, Missed):
             return item
         values = self._codec.decode_published(item.topic, item.frames)
@@ -183,16 +222,17 @@ class _NumberedSubscriber(Handle[Published | Missed]):
 
 @exported_from("zmesh.patterns")
 class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]):
-    """Receives the topics that begin with one of ``prefixes``: each message once and in order, or how many are lost.
+    """Receives each message once and in order, and reports the messages that cannot be recovered.
 
-    With ``from_first`` it also gets what was published before it subscribed, if the publisher still has it.
-    ``window_bytes`` is how much of a topic it holds for a slow user. ``endpoint`` may be a list of several publishers.
+    Example::
 
-    With ``newest`` it skips every message that a later one of the same topic and publisher has replaced.
+        with NumberedSubscriber("tcp://127.0.0.1:5556", b"news") as subscriber:
+            for item in subscriber:
+                print("gap" if isinstance(item, Missed) else item.frames)
     """
 
     def receive(self, timeout_s: float | None = None) -> Published | Missed | None:
-        """The next message, or what is lost before it; None after ``timeout_s``, or once ``stop`` was called."""
+        """Return the next message, or ``Missed`` for a gap. Returns None after ``timeout_s``, or after ``stop``."""
         if self._is_newest:
             return self._receive_newest(timeout_s)
         item = self._driver.next(timeout_s, self._machine.take)
@@ -220,7 +260,7 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
     """``NumberedSubscriber`` for asyncio: ``async for message in subscriber``."""
 
     async def receive(self) -> Published | Missed:
-        """The next message, or what is lost before it."""
+        """Wait for the next message and return it, or return ``Missed`` for a gap."""
         if self._is_newest:
             return await self._receive_newest()
         item = await self._driver.next()
@@ -246,25 +286,25 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
 
 # -- messages between an XPUB and its XSUBs ----------------------------------------------------------------------------
 
-# The publisher sends a topic, a header and a body. Each subscriber has a private topic for what only it should get.
-# Topics of users never begin with these two bytes, which no text in UTF-8 contains.
+# The publisher sends a topic, a header and a body. Replies to one subscriber use that subscriber's private topic. User
+# topics must not start with either of these bytes, which never occur in UTF-8.
 HEARTBEAT: Final = b"\xfe"
-PRIVATE: Final = b"\xff"  # followed by the subscriber's identity
+PRIVATE: Final = b"\xff"  # The subscriber's identity follows this byte.
 IDENTITY_BYTES: Final = 16
 
 _HEADER: Final = struct.Struct(">cQQ")
 _QUERY: Final = struct.Struct(f">c{IDENTITY_BYTES}sQ")
-HIGHEST: Final = 2**62  # no topic has so many messages: anything with such a number is garbage
+HIGHEST: Final = 2**62  # Sequence numbers never get this high, so such a message is invalid.
 
 
 class HeaderKind(enum.Enum):
-    """What a publisher's message is, and with it the meaning of its number."""
+    """The type of a publisher's message, which determines the meaning of the header's number."""
 
     MESSAGE = b"M"  # the number of this message in its topic
     TAIL = b"T"  # the number of the topic's next message
-    HELLO = b"H"  # the subscription is in force; no number
+    HELLO = b"H"  # Confirms the subscription. The number is unused.
     BEGIN = b"B"  # the number of the first message that the subscriber is to get
-    END = b"E"  # of a page of topics: the position of the next page, or 0 after the last
+    END = b"E"  # Ends a page of topics. The number is the next page's position, or 0 after the last page.
     GONE = b"G"  # messages below this number are no longer kept
 
 
@@ -285,7 +325,7 @@ def encode_header(header: PublisherHeader) -> bytes:
 
 
 def decode_header(frame: bytes) -> PublisherHeader | None:
-    """None if the frame is something else."""
+    """Decode a header, or return None if the frame is invalid."""
     if len(frame) != _HEADER.size or frame[:1] not in _KINDS:
         return None
     letter, run, number = _HEADER.unpack(frame)
@@ -293,7 +333,7 @@ def decode_header(frame: bytes) -> PublisherHeader | None:
 
 
 class SubscriberQuery(NamedTuple):
-    """Asks for topics that begin with ``name`` (kind ``T``), or for messages of the topic ``name`` again (``R``)."""
+    """Requests the list of topics with the prefix ``name`` (kind ``T``), or a retransmission of a topic (``R``)."""
 
     kind: bytes
     identity: bytes
@@ -302,12 +342,12 @@ class SubscriberQuery(NamedTuple):
 
 
 def encode_query(query: SubscriberQuery) -> bytes:
-    """One frame: an XPUB accepts no more from a subscriber."""
+    """Encode a query as one frame, because an XPUB socket accepts only single frames from subscribers."""
     return _QUERY.pack(query.kind, query.identity, query.number) + query.name
 
 
 def decode_query(frame: bytes) -> SubscriberQuery | None:
-    """None if the frame is something else."""
+    """Decode a query, or return None if the frame is invalid."""
     if len(frame) < _QUERY.size or frame[:1] not in (b"T", b"R"):
         return None
     kind, identity, number = _QUERY.unpack(frame[: _QUERY.size])
@@ -315,7 +355,7 @@ def decode_query(frame: bytes) -> SubscriberQuery | None:
 
 
 def check_topic(topic: bytes) -> None:
-    """Raise ``UsageError`` for a topic that users cannot have."""
+    """Raise ``UsageError`` if the topic is reserved, or is not bytes."""
     if not isinstance(topic, bytes):
         raise UsageError(f"a topic must be bytes, not {type(topic).__name__}: encode it first")
     if topic[:1] in (HEARTBEAT, PRIVATE):
@@ -324,15 +364,15 @@ def check_topic(topic: bytes) -> None:
 
 # -- the subscriber's machine ------------------------------------------------------------------------------------------
 
-MESSAGE_BYTES: Final = 100  # what a kept message takes beside its frames
-READ_AHEAD: Final = 64  # messages; reading in batches halves the driver's time per message
+MESSAGE_BYTES: Final = 100  # This is the memory overhead of each buffered message.
+READ_AHEAD: Final = 64  # Reading messages in batches halves the driver's time per message.
 # While a large message is in transit, the answer to a query may be that message, or behind it. It may also have been
 # dropped from a full queue, so the query is repeated after this long at the latest.
 MAX_ANSWER_DELAY_S: Final = 60.0
 
 
 def _kept_size(frames: Frames) -> int:
-    """The bytes that a message counts for. For a few frames, this loop is faster than ``sum``."""
+    """Return the memory that a buffered message uses. For a few frames, this loop is faster than ``sum``."""
     size_bytes = MESSAGE_BYTES
     for frame in frames:
         size_bytes += len(frame)
@@ -341,7 +381,7 @@ def _kept_size(frames: Frames) -> int:
 
 class NumberedSubscriberState(enum.Enum):
     ABSENT = "absent"  # the publisher is silent
-    JOINING = "joining"  # learning where the topics begin
+    JOINING = "joining"  # The subscriber is fetching each topic's first sequence number.
     LISTENING = "listening"
 
 
@@ -370,10 +410,10 @@ SubscriberEffects = list[Effect[Published | Missed]]
 
 
 class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
-    """Subscribes to ``prefixes``, and has a ``TopicSubscriber`` for each topic, which judges the numbers.
+    """Subscribes to ``prefixes``. One ``TopicSubscriber`` per topic checks the sequence numbers.
 
-    It is entitled to everything that is published after it has joined, and with ``from_first`` to what came before.
-    Until then, a topic begins with the first message that arrives. ``identity`` is 16 random bytes.
+    The subscriber expects every message that is published after it has joined, and with ``from_first`` also earlier
+    messages. While it is joining, a topic starts at the first message that arrives. ``identity`` is 16 random bytes.
     """
 
     read_ahead = READ_AHEAD
@@ -400,14 +440,15 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._window_bytes = window_bytes
         self._run: int | None = None
         self._wants_first = from_first
-        # Whether a topic that is not known here begins with its first message. After the first joining it is a new one.
+        # If true, an unknown topic starts at message 1. That holds after joining, when any unknown topic is new.
         self._is_from_first = from_first
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
-        self._with_deadline: dict[bytes, None] = {}  # topics that may have one
+        self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
-        self._full: dict[bytes, None] = {}  # topics whose user is slow: no deadline until he has taken more
-        self._unknown: dict[bytes, int] = {}  # prefixes whose topics are not all known, and the position of the rest
-        self._page_topics = 0  # received of the present page
+        self._full: dict[bytes, None] = {}  # These topics have no deadline until the user takes messages.
+        # This maps each prefix whose topic list is incomplete to the position of its next page.
+        self._next_pages: dict[bytes, int] = {}
+        self._topics_received_in_page = 0
         self._ask_at = math.inf
         self._silent_at = 0.0
         self._asked_for_topics_at = -math.inf
@@ -415,7 +456,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._no_repair_before = -math.inf
 
     def start(self, now: float) -> SubscriberEffects:
-        """Subscribe. The private topic comes last, so the answer to it shows that all subscriptions are in force."""
+        """Subscribe. The private topic comes last, so its confirmation covers all subscriptions."""
         self._silent_at = now + self._pulse.silence_s
         return [SendMessage(PUBLISHER, [b"\1" + topic]) for topic in (*self._prefixes, HEARTBEAT, self._private)]
 
@@ -454,7 +495,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Heartbeats wait behind the message. Repeating a query would put another copy of its answer on the link."""
+        """Postpone the heartbeat timeout and query retries, since the responses may be behind the large message."""
         if not progress.received_bytes:
             return
         self._silent_at = now + self._pulse.silence_s
@@ -466,7 +507,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return max(BACKLOG_BYTES, self._window_bytes)
 
     def overflowed(self, now: float, socket: str) -> SubscriberEffects:
-        """Ask for the position of every topic: a quiet one may have lost both its last message and the news of it."""
+        """Request every topic's position, because a quiet topic may have lost both its last message and its TAIL."""
         if self._run is None or self.state is NumberedSubscriberState.ABSENT:
             return []
         self._silent_at = now + self._pulse.silence_s
@@ -481,8 +522,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
-            topics = self._with_deadline
-            self._with_deadline = {}
+            topics = self._topics_with_deadline
+            self._topics_with_deadline = {}
             self._topic_deadline = math.inf
             before = len(effects)
             for topic in topics:
@@ -495,7 +536,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._ask_at)
 
     def take(self, item: Published | Missed) -> bool:
-        """The user has taken this item. True if that made room in a full topic, and so changed the deadline."""
+        """Release an item's buffer space. Returns True if that unblocked a full topic, and so changed the deadline."""
         subscriber = self._topics.get(item.topic)
         if subscriber is None or isinstance(item, Missed):
             return False
@@ -507,11 +548,11 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return item.topic not in self._full
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
-        """The user has taken this item. Returns the message that has replaced it, or else the item."""
+        """Return the newest message that has replaced ``item``, or else ``item`` itself."""
         return item
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
-        """It is missed, then. So the user is told on the next connection that nobody knows how many messages are."""
+        """Forget the publisher's run, so that the next connection reports a gap of unknown size."""
         self._run = None
         return []
 
@@ -525,7 +566,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if header.kind is HeaderKind.END:
             return self._end_page(now, frames[0], header.number, frames[1:])
         if header.kind is HeaderKind.BEGIN:
-            self._page_topics += 1
+            self._topics_received_in_page += 1
         return self._receive_topic(now, frames[0], header, frames[1:])
 
     def _begin_run(self, run: int) -> SubscriberEffects:
@@ -534,22 +575,22 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._is_from_first = self._wants_first or self._run is not None
         self._run = run
         self._topics = {}
-        self._with_deadline = {}
+        self._topics_with_deadline = {}
         self._full = {}
         return lost
 
     def _join(self, now: float, run: int) -> SubscriberEffects:
         lost = self._begin_run(run) if run != self._run else []
         self._change_state(NumberedSubscriberEvent.HELLO)
-        self._unknown = dict.fromkeys(self._prefixes, 0)
+        self._next_pages = dict.fromkeys(self._prefixes, 0)
         return [*lost, *self._ask_for_topics(now)]
 
     def _ask_for_topics(self, now: float) -> SubscriberEffects:
         """Ask for one page of one prefix at a time. When all topics are known, the subscriber has joined."""
-        self._page_topics = 0
+        self._topics_received_in_page = 0
         self._asked_for_topics_at = now
         self._ask_at = now + self._pulse.heartbeat_s
-        for prefix, position in self._unknown.items():
+        for prefix, position in self._next_pages.items():
             return [self._query(b"T", position, prefix)]
         self._ask_at = math.inf
         self._is_from_first = True
@@ -561,13 +602,13 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def _end_page(self, now: float, prefix: bytes, next_page: int, frames: Frames) -> SubscriberEffects:
-        is_complete = list(frames) == [b"%d" % self._page_topics]  # else it is asked for again
-        if self.state is not NumberedSubscriberState.JOINING or prefix not in self._unknown or not is_complete:
+        is_complete = list(frames) == [b"%d" % self._topics_received_in_page]  # An incomplete page is requested again.
+        if self.state is not NumberedSubscriberState.JOINING or prefix not in self._next_pages or not is_complete:
             return []
         if next_page:
-            self._unknown[prefix] = next_page
+            self._next_pages[prefix] = next_page
         else:
-            del self._unknown[prefix]
+            del self._next_pages[prefix]
         return self._ask_for_topics(now)
 
     # -- topics --------------------------------------------------------------------------------------------------------
@@ -610,7 +651,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if deadline is None and subscriber.held_bytes:
             self._full[topic] = None
         elif deadline is not None:
-            self._with_deadline[topic] = None
+            self._topics_with_deadline[topic] = None
             self._topic_deadline = min(self._topic_deadline, deadline)
         return translated
 
@@ -622,17 +663,17 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
 
 class NewestSubscriberMachine(NumberedSubscriberMachine):
-    """Holds only the newest message of each topic, and asks for a lost message only if no later one has followed.
+    """Holds only the newest message of each topic, and requests a lost message only if it is the newest.
 
-    It delivers the first message of a topic that the user has not seen, which ``take_newest`` exchanges for the newest.
+    The machine delivers a topic's first unread message, and ``take_newest`` exchanges that for the newest message.
     """
 
     skips_messages = True
 
     def __init__(self, prefixes: bytes | Sequence[bytes], identity: bytes, **settings: Any) -> None:
         super().__init__(prefixes, identity, **settings)
-        self._numbers: dict[bytes, int] = {}  # by topic: messages up to this number are no longer wanted
-        self._newest: dict[bytes, Published] = {}  # by topic: what the user has not taken
+        self._numbers: dict[bytes, int] = {}  # Each topic ignores messages up to this sequence number.
+        self._newest: dict[bytes, Published] = {}  # Holds the newest unread message of each topic.
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
         return self._newest.pop(item.topic, item)
@@ -663,11 +704,11 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
 
 
 class SeveralPublishersMachine(PatternMachine[Published | Missed]):
-    """Runs one subscriber per publisher, on a socket of its own, so that a silent one does not disturb the rest."""
+    """Runs one subscriber and socket per publisher, so that a silent publisher does not affect the others."""
 
     def __init__(self, subscribers: Mapping[str, NumberedSubscriberMachine]) -> None:
-        self._subscribers = subscribers  # by the names of their sockets
-        self._origins: dict[int, NumberedSubscriberMachine] = {}  # of the items that the user has not taken, by ``id``
+        self._subscribers = subscribers  # The keys are socket names.
+        self._origins: dict[int, NumberedSubscriberMachine] = {}  # Maps each unread item's ``id`` to its subscriber.
         self.skips_messages = any(each.skips_messages for each in subscribers.values())
 
     def start(self, now: float) -> SubscriberEffects:
@@ -718,9 +759,11 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
 
 # -- the publisher's machine -------------------------------------------------------------------------------------------
 
-PAGE: Final = 4000  # topics or messages in one answer
-PLAIN_AFTER_S: Final = 0.1  # a subscriber that has not asked for the topics by then is a plain SUB socket
-PAGE_S: Final = 0.05  # between two pages for plain SUB sockets, whose queues hold no more than ``MAX_QUEUED``
+PAGE: Final = 4000  # One response holds at most this many topics or messages.
+# A subscriber that has not requested the topic list after this long is assumed to be a plain SUB socket.
+PLAIN_AFTER_S: Final = 0.1
+# Pages for plain SUB sockets are sent at this interval, because their queues hold only ``MAX_QUEUED`` messages.
+PAGE_S: Final = 0.05
 
 
 class _PublishedTopic:
@@ -729,14 +772,14 @@ class _PublishedTopic:
     def __init__(self) -> None:
         self.next_number = 1
         self.kept: deque[Frames] = deque()  # the last messages, without a gap
-        self.last: Frames | None = None  # for late subscribers
+        self.last: Frames | None = None  # New subscribers get this message first.
 
 
 class NumberedPublisherMachine(PatternMachine[Any]):
     """Numbers and keeps messages. ``run`` is a new random number with each start.
 
-    A plain SUB socket cannot be sent anything alone. So the last messages that it came too late for go to all
-    subscribers of their topics. A ``NumberedSubscriber`` sees by the numbers that it has them.
+    A plain SUB socket has no private topic. When one subscribes, the last messages are therefore republished to all
+    subscribers of their topics. A ``NumberedSubscriber`` discards these duplicates by their sequence numbers.
     """
 
     def __init__(
@@ -760,8 +803,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         self._kept_bytes = 0
         self._active: dict[bytes, _PublishedTopic] = {}  # topics with messages since the last heartbeat
         self._heartbeat_at = 0.0
-        self._new_prefixes: Counter[bytes] = Counter()  # subscribed to, perhaps by plain SUB sockets
-        self._for_plain: Iterator[bytes] = iter(())  # topics whose last messages are to be sent to them
+        self._new_prefixes: Counter[bytes] = Counter()  # Counts new subscriptions that may be plain SUB sockets.
+        self._topics_to_republish: Iterator[bytes] = iter(())
         self._plain_at = math.inf
 
     def start(self, now: float) -> list[Effect[Any]]:
@@ -769,7 +812,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return []
 
     def publish(self, now: float, topic: bytes, frames: Frames) -> list[Effect[Any]]:
-        """Raises ``UsageError`` for a topic that users cannot have."""
+        """Number, buffer and send a message. Raises ``UsageError`` for an invalid topic."""
         entry = self._topics.get(topic) if type(topic) is bytes else None
         if entry is None:
             check_topic(topic)
@@ -788,7 +831,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         message = frames[0] if len(frames) == 1 else b""
-        if message[:1] in (b"\0", b"\1"):  # a subscription, or the end of one
+        if message[:1] in (b"\0", b"\1"):  # The byte 0 unsubscribes, and 1 subscribes.
             topic = message[1:]
             if message[:1] == b"\0":
                 return []
@@ -809,7 +852,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return self._answer_topics(query)
 
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
-        """Send a heartbeat, and the next number of active topics: else nobody would notice a lost last message."""
+        """Send a heartbeat and each active topic's next number, which lets subscribers detect a lost last message."""
         effects = self._answer_plain(now) if now >= self._plain_at else []
         if now < self._heartbeat_at:
             return effects
@@ -832,7 +875,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return SendMessage(SUBSCRIBERS, [private, encode_header(PublisherHeader(kind, self._run, number)), *frames])
 
     def _answer_topics(self, query: SubscriberQuery) -> list[Effect[Any]]:
-        """Where the topics begin for this subscriber, a page at a time."""
+        """Send one page of matching topics, each with the subscriber's first sequence number."""
         private = PRIVATE + query.identity
         count = 0
         effects: list[Effect[Any]] = []
@@ -848,14 +891,14 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return [*effects, self._answer(private, HeaderKind.END, next_page, query.name, b"%d" % count)]
 
     def _answer_plain(self, now: float) -> list[Effect[Any]]:
-        """Publish again, a page at a time, the last messages that plain SUB sockets came too late for."""
+        """Republish one page of last messages for newly subscribed plain SUB sockets."""
         prefixes = tuple(prefix for prefix, sockets in self._new_prefixes.items() if sockets)
         self._new_prefixes.clear()
         if prefixes:
             late = [topic for topic in self._topics if topic.startswith(prefixes)]
-            self._for_plain = iter(dict.fromkeys([*self._for_plain, *late]))
+            self._topics_to_republish = iter(dict.fromkeys([*self._topics_to_republish, *late]))
         effects: list[Effect[Any]] = []
-        for topic in islice(self._for_plain, PAGE):
+        for topic in islice(self._topics_to_republish, PAGE):
             entry = self._topics[topic]
             if entry.last is not None:
                 header = PublisherHeader(HeaderKind.MESSAGE, self._run, entry.next_number - 1)
@@ -864,7 +907,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return effects
 
     def _answer_repair(self, query: SubscriberQuery) -> list[Effect[Any]]:
-        """Send messages again, from the number that is asked for, as far as they are kept."""
+        """Retransmit buffered messages, starting at the requested sequence number."""
         entry = self._topics.get(query.name)
         private = PRIVATE + query.identity
         if entry is None:

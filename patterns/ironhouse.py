@@ -1,4 +1,4 @@
-"""Ironhouse and Stonehouse: encryption, and who may connect (docs/patterns/ironhouse.md).
+"""Ironhouse and Stonehouse: encryption and client authentication (docs/patterns/ironhouse.md).
 
 In a Stonehouse everybody who knows the server's public key may connect, in an Ironhouse only clients whose keys are
 known. (P. Hintjens, Using ZeroMQ Security, 2013, "The Stonehouse Pattern" and "The Ironhouse Pattern".)
@@ -40,27 +40,29 @@ IRONHOUSE: Final = b"ironhouse"
 STONEHOUSE: Final = b"stonehouse"
 
 RESCAN_S: Final = 1.0  # how soon a client is disconnected after its key file was removed
-MTIME_STEP_S: Final = 2.0  # the coarsest timestamps of file systems: a change within them may not show
+MTIME_STEP_S: Final = 2.0  # On some file systems, two changes within this time get the same timestamp.
 
-Z85_CHARACTERS: Final = 40  # of a key
+Z85_CHARACTERS: Final = 40  # This is the length of an encoded key.
 MAX_CERTIFICATE_BYTES: Final = 64 * 1024
 _PUBLIC_KEY: Final = re.compile(rb"^\s*public-key\s*=", re.MULTILINE)
 
 ZAP: Final = "zap"  # the name of the socket on which ZeroMQ asks who may connect
-ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # where ZeroMQ looks for it
+ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # ZeroMQ sends authentication requests to this fixed address.
 
 
 @exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A CURVE key pair, each key 40 characters of Z85. Anybody may know ``public``; nobody else may know ``secret``."""
+    """A CURVE key pair. Create it with ``generate`` or ``load``."""
 
-    public: bytes  # Z85, 40 characters
-    secret: bytes = field(repr=False)  # the same
+    public: bytes
+    """The public key, as 40 Z85 characters. It is safe to share."""
+    secret: bytes = field(repr=False)
+    """The secret key, as 40 Z85 characters. Never share it."""
 
     @classmethod
     def generate(cls) -> Self:
-        """A new pair."""
+        """Generate a new random key pair."""
         return cls(*zmq.curve_keypair())
 
     @classmethod
@@ -84,21 +86,21 @@ class Certificate:
             try:
                 _write(directory / f"{name}.key", public, 0o644)
             except OSError:
-                secret.unlink()  # it would lie beside the public key of another pair
+                secret.unlink()  # Do not leave this secret key beside the public key of another pair.
                 raise
         except OSError as error:
             raise KeystoreError(f"the certificate {name} cannot be written to {directory}: {error}") from None
 
     def ironhouse_options(self) -> Options:
-        """For a socket that listens, and accepts only clients that an ``IronhouseDoor`` allows. Without one, nobody."""
+        """Return server socket options that admit only the clients that a running ``IronhouseDoor`` allows."""
         return self._server_options(IRONHOUSE) | {int(zmq.ZAP_ENFORCE_DOMAIN): 1}
 
     def stonehouse_options(self) -> Options:
-        """For a socket that listens, and accepts everybody who knows its public key."""
+        """Return server socket options that admit every client that knows this public key."""
         return self._server_options(STONEHOUSE)
 
     def client_options(self, server: bytes | str) -> Options:
-        """For a socket that connects. It only talks to the server with the public key ``server``."""
+        """Return client socket options for connecting to the server whose public key is ``server``."""
         return {
             int(zmq.CURVE_SERVERKEY): _key(server),
             int(zmq.CURVE_PUBLICKEY): self.public,
@@ -107,9 +109,9 @@ class Certificate:
 
     @staticmethod
     def load_allowed(directory: str | Path) -> dict[bytes, str]:
-        """The public keys of a directory's certificates, with the files' names as values, without the ending ``.key``.
+        """Map the public key of each certificate in a directory to its file name, without the suffix ``.key``.
 
-        czmq's certificates have any name; their secret twins end in ``_secret``.
+        Certificates from czmq may have any name. Files whose names end in ``_secret`` are skipped.
         """
         directory = path_of(directory)
         if not directory.is_dir():
@@ -136,7 +138,7 @@ def _key(public: bytes | str) -> bytes:
 
 
 def _is_certificate(file: Path) -> bool:
-    """Whether it is meant to be one. Other files may lie beside them."""
+    """Whether the file looks like a certificate. The directory may also contain other files."""
     if file.suffix == ".key":
         return True
     try:
@@ -160,39 +162,47 @@ def _write(file: Path, text: str, mode: int) -> None:
 
 @exported_from("zmesh.patterns")
 class RefusedConnection(NamedTuple):
-    """From which address somebody tried to connect, and with which public key; the key is empty without CURVE."""
+    """A connection attempt that an ``IronhouseDoor`` has rejected."""
 
-    address: str  # the peer's IP address
-    public: bytes  # the key that it has shown
+    address: str
+    """The client's IP address."""
+    public: bytes
+    """The client's public key, which is empty without CURVE."""
 
 
 @exported_from("zmesh.patterns")
 class Visitor(NamedTuple):
-    """Somebody who wants to connect. What is unknown is empty."""
+    """A client that is trying to connect. Fields that do not apply are empty."""
 
-    name: str  # by the public key
-    address: str  # without the port
-    public: bytes  # with CURVE
-    username: str  # with PLAIN
-    password: str  # with PLAIN
+    name: str
+    """The name under which the client's public key is allowed."""
+    address: str
+    """The client's IP address, without the port."""
+    public: bytes
+    """The client's public key, if it uses CURVE."""
+    username: str
+    """The user name, if the client uses PLAIN."""
+    password: str
+    """The password, if the client uses PLAIN."""
 
 
 Decide = Callable[[Visitor], str | None]
 
 
 class AllowedKeys:
-    """The clients' names by their public keys: those of a directory, amended by ``allow`` and ``deny``.
+    """Maps public keys to client names. The keys come from a directory, and ``amend`` overrides them.
 
-    Only the authenticator's thread reads the directory. Any thread may amend it.
+    Only the authenticator's thread reads the directory. Any thread may call ``amend``.
     """
 
     def __init__(self, allowed: Mapping[bytes, str] | str | Path) -> None:
-        """Raises ``KeystoreError`` for a directory that cannot be read now. Later, that is logged."""
+        """Load the keys. An unreadable directory raises ``KeystoreError`` here, but is only logged later."""
         self._amended: dict[bytes, str | None] = {}  # None for a key that is denied
         self._directory: Path | None = None
         self._names: dict[bytes, str] = {}
-        self._files: dict[str, tuple[object, bytes | None]] = {}  # by name: its version, and its key if it has one
-        self._scanned_mtime_ns: int | None = None  # the directory's, unless that is too recent to rely on
+        self._files: dict[str, tuple[object, bytes | None]] = {}  # Maps file names to (version, key).
+        # This is the directory's mtime at the last scan, or None if that was too recent to be reliable.
+        self._scanned_mtime_ns: int | None = None
         self._removed: set[bytes] = set()
         self._is_unreadable = False
         if isinstance(allowed, Mapping):
@@ -205,7 +215,7 @@ class AllowedKeys:
         self._amended[public] = name
 
     def get(self, public: bytes) -> str | None:
-        """The client's name, by the files that exist at this moment; None if the key is not allowed."""
+        """Return the client's name, or None if the key is not allowed. A changed directory is read again first."""
         if public in self._amended:
             return self._amended[public]
         try:
@@ -232,7 +242,7 @@ class AllowedKeys:
         except (FileNotFoundError, NotADirectoryError):
             mtime_ns = time.time_ns()
             files = {}
-        except OSError as error:  # such as too many open files, which must not disconnect every client
+        except OSError as error:  # A transient error, such as EMFILE, must not disconnect every client.
             if not self._is_unreadable:
                 logger.warning(
                     "cannot read %s, so the keys that were read last still apply: %s", self._directory, error
@@ -273,18 +283,18 @@ class _IronhouseDoor:
     ) -> None:
         if not isinstance(context, zmq.Context):
             raise UsageError(f"context={context!r} must be the zmq.Context of the sockets to protect")
-        if inspect.iscoroutinefunction(decide):  # its coroutine would count as a name, and admit everybody
+        if inspect.iscoroutinefunction(decide):  # A coroutine object is truthy, and would admit every client.
             raise UsageError("decide must be a plain function, because it runs in the thread of the authenticator")
         self._context = context
         self._keys = AllowedKeys(allowed)
         self._machine = ZapMachine(self._keys, decide)
 
     def allow(self, public: bytes | str, name: str) -> None:
-        """Allow this client to connect from now on, whatever the directory has."""
+        """Admit the client with this public key under ``name``, overriding the key directory."""
         self._keys.amend(_key(public), name)
 
     def deny(self, public: bytes | str) -> None:
-        """Refuse this client's new connections from now on, whatever the directory has. Those that it has stay open."""
+        """Reject new connections with this public key, overriding the key directory. Open connections remain."""
         self._keys.amend(_key(public), None)
 
     def refusals(self) -> list[RefusedConnection]:
@@ -326,16 +336,16 @@ class _IronhouseDoor:
 
 @exported_from("zmesh.patterns")
 class IronhouseDoor(_IronhouseDoor):
-    """Decides who may connect to the sockets of ``context``.
+    """Authenticates the clients of all sockets of ``context``, as their ZAP handler.
 
-    ``allowed`` has clients' names by their public keys, or is a directory for ``Certificate.load_allowed``. ``decide``
-    has the last word: it gets each ``Visitor``, and returns the name under which the client may connect, or None.
+    ``allowed`` maps public keys to client names, or is a directory of certificates. The optional ``decide`` makes the
+    final decision: it takes a ``Visitor``, and returns the client's name, or None to reject the client.
 
     Changes in the directory apply at once. A client whose file is removed also loses its connections to the patterns
     of this context, within a second.
 
-    Open it before the sockets and close it after them, best with ``with``. Any thread may use it. It works in a thread
-    of its own, so that new connections do not wait for a busy event loop or handler.
+    Open the door before the sockets and close it after them, preferably in a ``with`` block. The door is thread-safe,
+    and runs in its own thread, so that new connections do not wait for a busy event loop or handler.
     """
 
     def __init__(
@@ -376,11 +386,11 @@ MAX_REFUSALS: Final = 100
 
 
 class ZapMachine(PatternMachine[None]):
-    """Answers ZeroMQ's questions about new connections (rfc.zeromq.org/spec/27, 27/ZAP)."""
+    """Answers ZeroMQ's authentication requests for new connections (rfc.zeromq.org/spec/27, 27/ZAP)."""
 
     def __init__(self, allowed: Mapping[bytes, str] | AllowedKeys, decide: Decide | None = None) -> None:
         self._allowed = allowed
-        self.addresses: dict[bytes, set[str]] = {}  # from which each allowed key has connected
+        self.addresses: dict[bytes, set[str]] = {}  # Maps each allowed key to the addresses it has used.
         self._decide = decide
         self.accepted = 0
         self.refusals: deque[RefusedConnection] = deque(maxlen=MAX_REFUSALS)
@@ -410,7 +420,7 @@ class ZapMachine(PatternMachine[None]):
 
 
 def _ask(decide: Decide, visitor: Visitor) -> str | None:
-    """A bug in the user's function must neither admit the client nor end this thread."""
+    """Call ``decide``. An exception rejects the client, and does not end the authenticator's thread."""
     try:
         name = decide(visitor)
         return str(name) if name else None

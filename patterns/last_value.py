@@ -1,8 +1,8 @@
 """Last-value cache: late subscribers get the last message of each topic first (docs/patterns/last-value.md).
 
-The cache stands between publishers, which know nothing of it, and subscribers: ``NumberedSubscriber``s, or plain SUB
-sockets. It sends the last values to a late ``NumberedSubscriber`` alone. Those for a plain SUB socket reach all who
-subscribe to the topic, as with the Guide's cache. (P. Hintjens, The ZeroMQ Guide, chapter 5, "Last Value Caching".)
+The cache is a proxy between unmodified publishers and their subscribers. A new ``NumberedSubscriber`` gets the last
+values privately. For a new plain SUB socket, they are republished to all subscribers of the topic, as in the Guide. (P.
+Hintjens, The ZeroMQ Guide, chapter 5, "Last Value Caching".)
 """
 
 from __future__ import annotations
@@ -64,9 +64,10 @@ class _LastValueCache(Listener[None]):
 
 @exported_from("zmesh.patterns")
 class LastValueCache(_LastValueCache, BlockingService[None]):
-    """Subscribes to the plain PUB sockets at ``sources``, and publishes at ``endpoint``. ``run`` serves.
+    """A proxy that sends each new subscriber the last message of every topic. Call ``run`` to serve.
 
-    ``options`` are for the socket that listens, ``source_options`` for the one that connects to the publishers.
+    The cache connects to the PUB sockets at ``sources`` with ``source_options``, and listens at ``endpoint`` with
+    ``options``. It keeps up to ``max_topics`` topics, and ``kept_bytes`` of messages for retransmission.
     """
 
 
@@ -76,10 +77,10 @@ class AsyncLastValueCache(_LastValueCache, AsyncHandle[None]):
 
 
 class LastValueMachine(PatternMachine[Any]):
-    """Publishes with numbers what it receives. Messages of topics beyond ``max_topics`` are dropped and counted."""
+    """Republishes messages with sequence numbers. Messages of topics beyond ``max_topics`` are dropped and counted."""
 
     def __init__(self, publisher: NumberedPublisherMachine, *, max_topics: int = MAX_TOPICS) -> None:
-        self.refused = 0  # messages without a topic, or with one that cannot be published
+        self.refused = 0  # Counts messages with a missing or reserved topic.
         self.dropped = 0
         self._publisher = publisher
         self._max_topics = max_topics

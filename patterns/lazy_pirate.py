@@ -1,7 +1,7 @@
-"""Lazy Pirate: a client that asks again when no answer comes (docs/patterns/lazy-pirate.md).
+"""Lazy Pirate: a request-reply client with timeouts and retries (docs/patterns/lazy-pirate.md).
 
-After each timeout the client asks again on a new connection; after the last one it gives up. The server needs nothing
-special. (P. Hintjens, The ZeroMQ Guide, chapter 4, "Client-Side Reliability".)
+After each timeout, the client retries on a new connection, until its attempts are used up. The server needs no changes.
+(P. Hintjens, The ZeroMQ Guide, chapter 4, "Client-Side Reliability".)
 """
 
 from __future__ import annotations
@@ -66,6 +66,18 @@ class _LazyPirateClient(Handle[list[bytes]]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client. The server does not have to be running yet.
+
+        Args:
+            endpoint: The address of the server's REP or ROUTER socket.
+            timeout_s: How long each attempt waits for the reply.
+            tries: The maximum number of attempts per request.
+            is_numbered: Whether to send request ids. Disable it if the server supports only a plain REQ envelope.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, is_numbered=is_numbered)
         self._codec = codec_of(codec, max_frame_bytes)
         config = client_socket([endpoint], self._codec, max_frame_bytes, options)
@@ -74,18 +86,26 @@ class _LazyPirateClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
-    """A request-reply client that retries if the server crashes, hangs or restarts. Use it in a ``with`` block.
+    """A request-reply client that retries if the server crashes, hangs or restarts.
 
-    The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. Use ``is_numbered=False`` for a
-    server that understands only the envelope of a plain REQ socket. ``options`` are ZeroMQ socket options, which are
-    set before the socket connects. Without a ``context``, the client creates its own.
+    Example::
+
+        with LazyPirateClient("tcp://127.0.0.1:5555") as client:
+            (reply,) = client.request(b"hello")
     """
 
     def request(self, *frames: Any) -> Body:
-        """Send a request, and return the frames of the reply. With a ``codec``, each of them is one value.
+        """Send a request and wait for the reply. The request must be idempotent, because it may be retried.
 
-        The request must be idempotent, because the server may execute it up to ``tries`` times. Raises
-        ``RequestTimeout`` if no attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
+        Args:
+            frames: Bytes or other buffers. With a codec, pass one value.
+
+        Returns:
+            The reply as a list of frames or, with a codec, as one value.
+
+        Raises:
+            RequestTimeout: No attempt was answered.
+            HandlerFailed: The server's handler raised an exception.
         """
         return self._codec.decode(self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
@@ -95,7 +115,10 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
     """``LazyPirateClient`` for asyncio. Use it in an ``async with`` block. Concurrent calls run one at a time."""
 
     async def request(self, *frames: Any) -> Body:
-        """As ``request`` of the blocking client. ``timeout_s`` begins when it is this task's turn."""
+        """Send an idempotent request, and return the reply's frames or, with a codec, its value.
+
+        Raises ``RequestTimeout`` or ``HandlerFailed``. The timeout starts when earlier calls have finished.
+        """
         request = self._codec.encode(frames)
         async with self._driver.lock:
             return self._codec.decode(await self._driver.ask(self._machine.request, request))
@@ -112,7 +135,7 @@ class MultiplexedRequest:
         self.tries_left = tries
         self.sent_at = 0.0
         self.retry_at = 0.0
-        self.uploaded_bytes: dict[str, int] = {}  # of this attempt by socket, as far as ``Progress`` has reported them
+        self.uploaded_bytes: dict[str, int] = {}  # Counts this attempt's reported progress on each socket.
 
     def begin_attempt(self, now: float, timeout_s: float) -> None:
         self.tries_left -= 1
@@ -124,11 +147,11 @@ class MultiplexedRequest:
 def delayed_requests(
     requests: Mapping[bytes, MultiplexedRequest], progress: Progress, answered_sent_at: float
 ) -> list[bytes]:
-    """The numbers of the ``requests`` that wait for the link and not for the server. Both are in the order of sending.
+    """Return the numbers of the requests that a slow link delays. ``requests`` must be in sending order.
 
-    An upload delays its own request and all later ones. A download may be any request's reply, unless the server has
-    passed that request over: ``answered_sent_at`` is when the latest request that it has answered was sent. With these
-    limits, other traffic cannot keep an unanswered request from timing out.
+    An upload delays its own request and all later requests. A download may be the reply to any request that the server
+    has not skipped: ``answered_sent_at`` is the send time of the newest answered request. These rules ensure that other
+    traffic cannot keep an unanswered request from timing out.
     """
     delayed = []
     unassigned_bytes = progress.sent_bytes
@@ -173,7 +196,7 @@ STATES: Final = StateTable(
 
 
 def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
-    """The end of the call with this ticket: the reply, or the error that it reports."""
+    """Return the effect that completes a call: the reply, or the error that the reply reports."""
     error = error_in(reply)
     return DeliverItem(reply, ticket) if error is None else ReportError(error, ticket)
 
@@ -181,9 +204,9 @@ def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
 class LazyPirateMachine(PatternMachine[list[bytes]]):
     """Sends one request at a time, with the frames of a REQ socket that has ``REQ_CORRELATE`` set.
 
-    The request's number in them keeps a repeated answer from being taken for the next request's. Without
-    ``is_numbered`` it sends what a plain REQ socket does. Of several ``servers``, which are names of sockets, it asks
-    the one that answered last, and with each new try the next one.
+    The envelope's request number keeps a duplicate reply from being matched to the next request. Without
+    ``is_numbered``, the envelope is that of a plain REQ socket. ``servers`` are socket names: the first attempt goes to
+    the server that replied last, and each retry goes to the next server.
     """
 
     def __init__(
@@ -201,7 +224,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._timeout_s = timeout_s
         self._tries = tries
         self._is_numbered = is_numbered
-        self._servers = tuple(servers)  # the one to ask comes first
+        self._servers = tuple(servers)  # The current server comes first.
         self._number = 0
         self._ticket = 0
         self._message: Frames = ()
@@ -246,7 +269,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             return [reopen, *self._try(now)]
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
         waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
-        error = RequestTimeout(f"no answer after {waited}: {self.doubt()}")
+        error = RequestTimeout(f"no answer after {waited}: {self.timeout_explanation()}")
         return [reopen, ReportError(error, self._ticket)]
 
     def next_deadline(self) -> float | None:
@@ -257,12 +280,12 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         if self.state is not LazyPirateState.IDLE:
             raise UsageError(ONE_AT_A_TIME)
 
-    def doubt(self) -> str:
-        """What nobody knows when no answer has come."""
+    def timeout_explanation(self) -> str:
+        """Return the explanation that ends the message of a ``RequestTimeout``."""
         return "the server may or may not have processed the request"
 
     def expect_next_part(self, now: float) -> bool:
-        """A part of the answer has arrived, so the request must not be repeated. False if nobody waits for it."""
+        """After a partial reply, disable retries and restart the timeout. Returns False if no request is pending."""
         if self.state is LazyPirateState.IDLE:
             return False
         self._tries_left = 0

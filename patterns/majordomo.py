@@ -66,6 +66,16 @@ class _MajordomoBroker(QueueHandle):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a broker.
+
+        Args:
+            endpoint: The address at which to listen for clients and workers of both protocol versions.
+            pulse: The heartbeat interval and timeout.
+            limits: When to drop a request, or to consider a busy worker lost.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         config = SocketConfig(zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes)
         self._machine = MajordomoBrokerMachine(pulse, limits)
         self._drive(self._machine, {WORKERS: config}, context)
@@ -73,7 +83,7 @@ class _MajordomoBroker(QueueHandle):
 
 @exported_from("zmesh.patterns")
 class MajordomoBroker(_MajordomoBroker, BlockingService[None]):
-    """Listens at one endpoint for clients and workers of both versions. ``run`` serves them."""
+    """A broker that routes requests to workers by service name. Call ``run`` to serve."""
 
 
 @exported_from("zmesh.patterns")
@@ -94,6 +104,18 @@ class _MajordomoWorker(WorkerHandle):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a worker.
+
+        Args:
+            endpoint: The broker's address.
+            service: The name of the service that this worker offers.
+            version: The protocol version, which must match the clients'. Version 2 adds ``send_part``.
+            pulse: The heartbeat interval and timeout.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         _check_version(version)
         machine = WorkerMachine(MajordomoCodec(version), random.Random(), service=encode_service(service), pulse=pulse)
         super().__init__(machine, endpoint, codec, max_frame_bytes, options, context)
@@ -101,7 +123,13 @@ class _MajordomoWorker(WorkerHandle):
 
 @exported_from("zmesh.patterns")
 class MajordomoWorker(_MajordomoWorker, BlockingWorkerHandle):
-    """Offers ``service`` at a broker: ``worker.serve(handle)``. With ``version=2`` it has ``send_part`` too."""
+    """Handles the requests for one service of a Majordomo broker.
+
+    Example::
+
+        with MajordomoWorker("tcp://127.0.0.1:5555", "upper") as worker:
+            worker.serve(lambda frames: frames[0].upper())
+    """
 
 
 @exported_from("zmesh.patterns")
@@ -122,6 +150,18 @@ class _MajordomoClient(Handle[list[bytes]]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client.
+
+        Args:
+            endpoint: The broker's address.
+            version: The protocol version, which must match the workers'. Version 2 adds streamed replies.
+            timeout_s: How long each attempt waits for the reply, or for the reply's next part.
+            tries: The maximum number of attempts per request.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         _check_version(version)
         self._machine = MajordomoClientMachine(version, timeout_s=timeout_s, tries=tries)
         self._codec = codec_of(codec, max_frame_bytes)
@@ -130,7 +170,7 @@ class _MajordomoClient(Handle[list[bytes]]):
         self._drive(self._machine, {SERVER: config}, context)
 
     def _codec_for(self, service: bytes) -> FrameCodec:
-        """The broker's own services know no codec."""
+        """Return the codec for a service. The broker's management services always use raw frames."""
         return self._frames if service.startswith(MANAGEMENT) else self._codec
 
     def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
@@ -145,24 +185,35 @@ class _MajordomoClient(Handle[list[bytes]]):
 class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
     """A client that sends requests to named services through a Majordomo broker.
 
-    The client makes up to ``tries`` attempts. ``timeout_s`` applies to each attempt, and to the time between two parts
-    of a reply.
+    Example::
+
+        with MajordomoClient("tcp://127.0.0.1:5555") as client:
+            (reply,) = client.request("upper", b"hello")
     """
 
-    _asked_in = 0  # the id of the process in which a request is open: a fork does not inherit it
+    # This is the process id while a request is pending. Unlike a flag, it does not block a forked child.
+    _requesting_pid = 0
 
     def request(self, service: str | bytes, *frames: Any) -> Body:
-        """Send a request, and return the frames of all parts of the reply. With a ``codec``, each is one value.
+        """Send a request and wait for the reply. The request must be idempotent, because it may be retried.
 
-        The request must be idempotent, because it may be sent up to ``tries`` times. Raises ``RequestTimeout`` if no
-        attempt is answered, and ``HandlerFailed`` if the worker's handler has failed.
+        Args:
+            service: The name of the service.
+            frames: Bytes or other buffers. With a codec, pass one value.
+
+        Returns:
+            The frames of all parts of the reply or, with a codec, one value.
+
+        Raises:
+            RequestTimeout: No attempt was answered.
+            HandlerFailed: The worker's handler raised an exception.
         """
         name = encode_service(service)
         codec = self._codec_for(name)
         return self._join(codec, self._request(name, codec.encode(frames)))
 
     def stream(self, service: str | bytes, *frames: Any) -> Generator[Body, None, None]:
-        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
+        """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
         with closing(self._stream(name, codec.encode(frames))) as parts:
@@ -175,34 +226,37 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
         with self._driver.turn():
-            if self._asked_in == os.getpid():
+            if self._requesting_pid == os.getpid():
                 raise UsageError(ONE_AT_A_TIME)
             self._driver.act(self._machine.ask, name, frames)
             self._driver.discard_arrived()
-            self._asked_in = os.getpid()
+            self._requesting_pid = os.getpid()
         try:
             while part := self._driver.expect():
                 yield part
         finally:
             if self._driver.is_open:
                 self._driver.act(self._machine.cancel, 0)
-            self._asked_in = 0
+            self._requesting_pid = 0
 
 
 @exported_from("zmesh.patterns")
 class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
     """``MajordomoClient`` for asyncio. Concurrent calls run one at a time."""
 
-    _asker: asyncio.Task[Any] | None = None  # whose turn it is
+    _requesting_task: asyncio.Task[Any] | None = None
 
     async def request(self, service: str | bytes, *frames: Any) -> Body:
-        """As ``MajordomoClient.request``; ``timeout_s`` begins when it is this task's turn."""
+        """Send an idempotent request to ``service``, and return the reply's frames or, with a codec, its value.
+
+        Raises ``RequestTimeout`` or ``HandlerFailed``. The timeout starts when earlier calls have finished.
+        """
         name = encode_service(service)
         codec = self._codec_for(name)
         return self._join(codec, await self._request(name, codec.encode(frames)))
 
     def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Body, None]:
-        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
+        """Send a request to ``service``, and yield each part of the reply. Retries stop after the first part."""
         name = encode_service(service)
         codec = self._codec_for(name)
         return self._stream(name, codec.encode(frames), codec)
@@ -211,18 +265,18 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
         return [part async for part in self._stream(name, frames, self._frames)]
 
     async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
-        await until_free(lambda: self._asker is asyncio.current_task())
-        if self._asker is asyncio.current_task():  # it would wait for itself
+        await until_free(lambda: self._requesting_task is asyncio.current_task())
+        if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.
             raise UsageError(ONE_AT_A_TIME)
         async with self._driver.lock:
-            self._asker = asyncio.current_task()
+            self._requesting_task = asyncio.current_task()
             self._driver.discard_arrived()
             self._driver.act(self._machine.ask, name, frames)
             try:
                 while part := await self._driver.next():
                     yield codec.decode(part)
             finally:
-                self._asker = None
+                self._requesting_task = None
                 if self._driver.is_open:
                     self._driver.act(self._machine.cancel, 0)
 
@@ -233,7 +287,7 @@ def _check_version(version: int) -> None:
 
 
 def encode_service(name: str | bytes) -> bytes:
-    """Raises ``UsageError`` for what is no service's name."""
+    """Encode a service name. Raises ``UsageError`` if the name is invalid."""
     return text_of("service name", name).encode()
 
 
@@ -310,7 +364,7 @@ class MajordomoCodec(WorkerCodec):
 
 # -- the broker's machine ----------------------------------------------------------------------------------------------
 
-MANAGEMENT: Final = b"mmi."  # services whose names begin so are the broker's own (8/MMI)
+MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this prefix (8/MMI).
 
 
 class _VersionQueueMachine(WorkerQueueMachine):
@@ -342,7 +396,7 @@ class _VersionQueueMachine(WorkerQueueMachine):
         return SendMessage(WORKERS, [routing_id, *self._answer_headers[command], service, *body])
 
     def _manage(self, service: bytes, body: Frames) -> bytes:
-        """Answers one question, whether a service has workers, with 8/MMI's codes."""
+        """Return the 8/MMI status code for a management request. Only ``mmi.service`` is implemented."""
         if service != b"mmi.service":
             return b"501"
         return b"200" if self.has_workers(body[0]) else b"404"
@@ -351,7 +405,7 @@ class _VersionQueueMachine(WorkerQueueMachine):
 class MajordomoBrokerMachine(QueueMachine):
     """Serves both versions on one socket. Headers tell clients and workers, and the versions, apart.
 
-    The versions do not share workers: a client of the first could not be given a reply in parts.
+    The versions do not share workers, because a version 1 client cannot receive partial replies.
     """
 
     def __init__(self, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
@@ -401,7 +455,7 @@ class MajordomoBrokerMachine(QueueMachine):
 # -- the client's machine ----------------------------------------------------------------------------------------------
 
 
-MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # generous, because the request fails beyond it
+MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # The limit is high, because exceeding it fails the request.
 
 
 class MajordomoClientMachine(LazyPirateMachine):
@@ -422,7 +476,7 @@ class MajordomoClientMachine(LazyPirateMachine):
         self.service = service
         return self.request(now, 0, body)
 
-    def doubt(self) -> str:
+    def timeout_explanation(self) -> str:
         service = self.service.decode(errors="replace")
         return f"there may be no worker for {service!r}; the request may or may not have been processed"
 

@@ -3,8 +3,8 @@
 The queue hands each request to the worker that has waited longest, and to another one if that worker is lost. Clients
 are ``LazyPirateClient``s or plain REQ sockets. (rfc.zeromq.org/spec/6, 6/PPP.)
 
-Majordomo is the same with named services and other bytes. So the worker and the queue here know services, and leave the
-bytes to a ``WorkerCodec``.
+Majordomo differs only in its named services and its wire format. The worker and the queue in this module therefore
+support services, and leave the wire format to a ``WorkerCodec``.
 """
 
 from __future__ import annotations
@@ -53,10 +53,14 @@ QUEUE: Final = "queue"
 class Limits:
     """The limits at which a queue drops a request, or considers a worker lost."""
 
-    work_s: float = 30.0  # a worker that has sent nothing of its reply for so long is taken for hung
-    waiting_s: float = 30.0  # how long a request waits for a worker; its client has asked again by then
-    waiting: int = 10_000  # how many requests wait
-    tries: int = 3  # a request is dropped after so many workers were lost while they worked on it
+    work_s: float = 30.0
+    """A worker that sends no part of its reply for this many seconds is considered hung."""
+    waiting_s: float = 30.0
+    """A request is dropped after waiting this many seconds for a worker. Its client has retried by then."""
+    waiting: int = 10_000
+    """The maximum number of queued requests."""
+    tries: int = 3
+    """A request is dropped after this many workers were lost while handling it."""
 
     def __post_init__(self) -> None:
         check_times(work_s=self.work_s, waiting_s=self.waiting_s)
@@ -67,12 +71,18 @@ class Limits:
 class QueueStatistics(NamedTuple):
     """How many workers and requests a queue has now, and what it has counted since its start."""
 
-    workers: int  # now
-    waiting: int  # requests, now
-    replies: int  # passed on to clients
-    workers_lost: int  # workers that fell silent
-    requests_dropped: int  # expired, too many, or tried too often
-    refused: int  # messages that break the protocol
+    workers: int
+    """The number of workers that are registered now."""
+    waiting: int
+    """The number of requests that are waiting for a worker now."""
+    replies: int
+    """The total number of replies that were forwarded to clients."""
+    workers_lost: int
+    """The total number of workers that timed out, disconnected or violated the protocol."""
+    requests_dropped: int
+    """The total number of requests that exceeded one of the ``Limits``, or lost their worker after a partial reply."""
+    refused: int
+    """The total number of messages that violated the protocol."""
 
 
 class QueueMachine(PatternMachine[Any]):
@@ -83,12 +93,12 @@ class QueueMachine(PatternMachine[Any]):
 
 
 class QueueHandle(NamedListener):
-    """What the classes of queues and brokers have in common."""
+    """The base of the public queue and broker classes."""
 
     _machine: QueueMachine
 
     def endpoint(self, name: str = WORKERS) -> str:
-        """Where it listens, with the port that was chosen for ``tcp://...:*``. A queue has "clients" and "workers"."""
+        """Return a socket's address, with its actual port. A queue's sockets are "clients" and "workers"."""
         return super().endpoint(name)
 
     def statistics(self) -> QueueStatistics:
@@ -108,6 +118,17 @@ class _ParanoidPirateQueue(QueueHandle):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a queue.
+
+        Args:
+            clients: The address at which to listen for clients.
+            workers: The address at which to listen for workers.
+            pulse: The heartbeat interval and timeout.
+            limits: When to drop a request, or to consider a busy worker lost.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
         configs = {
             name: SocketConfig(zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes)
@@ -118,7 +139,7 @@ class _ParanoidPirateQueue(QueueHandle):
 
 @exported_from("zmesh.patterns")
 class ParanoidPirateQueue(_ParanoidPirateQueue, BlockingService[None]):
-    """Listens at one endpoint for clients and at another for workers. ``run`` serves them."""
+    """A load-balancing broker that reassigns the requests of lost workers. Call ``run`` to serve."""
 
 
 @exported_from("zmesh.patterns")
@@ -130,7 +151,7 @@ class AsyncParanoidPirateQueue(_ParanoidPirateQueue, AsyncHandle[None]):
 
 
 class WorkerHandle(Handle[list[bytes]]):
-    """What the classes of workers have in common, whatever the queue's protocol."""
+    """The base of the public worker classes of Paranoid Pirate and Majordomo."""
 
     def __init__(
         self,
@@ -158,15 +179,16 @@ class WorkerHandle(Handle[list[bytes]]):
 
 
 class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
-    """Sends no heartbeats while it handles a request. The queue waits for the reply for ``Limits.work_s``."""
+    """A blocking worker. It sends no heartbeats during a request, so the queue waits up to ``Limits.work_s``."""
 
     def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
-        """Handle one request after the other, until ``stop`` is called.
+        """Handle requests one at a time, until ``stop`` is called.
 
-        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
-        method instead. Another worker then gets the request, or this one, if you call ``serve`` again.
-
-        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
+        Args:
+            handle: Takes the request's frames (or value, with a codec), and returns the reply.
+            raise_errors: Propagate the handler's exceptions, so that the queue reassigns the request. You may call
+                ``serve`` again afterwards. By default, exceptions are logged and sent as ``HandlerFailed``.
+            for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
@@ -184,7 +206,10 @@ class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
     """Sends heartbeats while it handles a request, as long as the event loop runs."""
 
     async def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
-        """As ``serve`` of the blocking worker, until it is cancelled. ``handle`` may be a coroutine function."""
+        """Reply to each request with ``handle(request)``, which may be a coroutine function, until cancelled.
+
+        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        """
         handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
         while True:
@@ -209,13 +234,29 @@ class _ParanoidPirateWorker(WorkerHandle):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a worker.
+
+        Args:
+            endpoint: The queue's ``workers`` address, or the address of a pipeline.
+            pulse: The heartbeat interval and timeout.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         machine = WorkerMachine(ParanoidPirateCodec(WorkerCommand.REQUEST), random.Random(), pulse=pulse)
         super().__init__(machine, endpoint, codec, max_frame_bytes, options, context)
 
 
 @exported_from("zmesh.patterns")
 class ParanoidPirateWorker(_ParanoidPirateWorker, BlockingWorkerHandle):
-    """Takes requests from the queue at ``endpoint``: ``worker.serve(handle)``."""
+    """Handles requests from the ``ParanoidPirateQueue`` or ``Pipeline`` at ``endpoint``.
+
+    Example::
+
+        with ParanoidPirateWorker("tcp://127.0.0.1:5556") as worker:
+            worker.serve(lambda frames: frames[0].upper())
+    """
 
 
 @exported_from("zmesh.patterns")
@@ -245,26 +286,27 @@ class WorkerMessage(NamedTuple):
     body: Sequence[bytes] = ()  # the user's frames; in READY the service's name
 
 
-NOBODY: Final = (b"zmesh-nobody",)  # the address of a reply that only makes its worker available again
+# A reply to this address reaches no client, and only makes its worker available again.
+NOBODY: Final = (b"zmesh-nobody",)
 
 
 class WorkerCodec(ABC):
-    """Turns messages into frames and back; without the routing id that a ROUTER puts first."""
+    """Converts between worker messages and frames, excluding a ROUTER's routing id."""
 
-    pulse = Pulse()  # unless the user gives another
+    pulse = Pulse()  # These are the protocol's default heartbeat settings.
     may_register_again = False  # whether a worker may repeat READY on the same connection
 
     @abstractmethod
     def encode(self, message: WorkerMessage) -> list[bytes]:
-        """The frames; empty if the protocol does not have this command."""
+        """Encode a message. Returns an empty list if the protocol lacks the command."""
 
     @abstractmethod
     def decode(self, frames: Frames) -> WorkerMessage | None:
-        """The message; None if the frames are not one of the protocol."""
+        """Decode a message, or return None if the frames are invalid."""
 
 
 class ParanoidPirateCodec(WorkerCodec):
-    """6/PPP. Requests and replies look the same there; ``incoming`` says which of them arrive on this side."""
+    """The 6/PPP wire format. Requests and replies look alike, so ``incoming`` says which this side receives."""
 
     READY: Final = b"\x01"
     HEARTBEAT: Final = b"\x02"
@@ -299,9 +341,9 @@ class ParanoidPirateCodec(WorkerCodec):
 class WorkerState(enum.Enum):
     IDLE = "idle"
     WORKING = "working"
-    PAUSING = "pausing"  # before it tries a new connection
-    ORPHANED = "orphaned"  # working on a request although the queue has gone
-    STOPPED = "stopped"  # the handler has failed, and nobody serves
+    PAUSING = "pausing"  # The worker is backing off before it reconnects.
+    ORPHANED = "orphaned"  # The queue disconnected the worker during a request.
+    STOPPED = "stopped"  # The handler has failed, and ``serve`` has ended.
 
 
 class WorkerEvent(enum.Enum):
@@ -330,18 +372,18 @@ WORKER_STATES: Final = StateTable(
     ],
 )
 
-MAX_WAITING: Final = 100  # requests in a busy worker
+MAX_WAITING: Final = 100  # A busy worker buffers at most this many requests.
 WorkerEffects = list[Effect[list[bytes]]]
 
 
 class WorkerMachine(PatternMachine[list[bytes]]):
     """Delivers one request at a time, and expects ``reply`` before the next.
 
-    When the queue is silent it reconnects at once, and again after each ``silence_s``. When the queue disconnects it
-    again and again, it waits longer each time, from ``pause_s`` to ``longest_pause_s``.
+    An idle worker reconnects whenever the queue has been silent for ``silence_s``. If the queue disconnects the worker
+    repeatedly, the worker backs off exponentially, from ``pause_s`` to ``longest_pause_s``.
 
-    While it works, the queue may be silent: the Guide's queues send heartbeats to idle workers only. And they take each
-    heartbeat for a READY, so a further request may come; it waits.
+    A busy worker tolerates silence, because the Guide's queues send heartbeats only to idle workers. Those queues also
+    treat each heartbeat as READY, so a busy worker may receive further requests, which it buffers.
     """
 
     def __init__(
@@ -362,10 +404,10 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._backoff = Backoff(pause_s, longest_pause_s)
         self._rng = rng
         self._address: Frames = ()
-        self._waiting: deque[WorkerMessage] = deque()  # requests that came while it worked
-        self._disconnects = 0  # by the queue, in a row
-        self._heartbeat_at = 0.0  # while it pauses, the end of the pause
-        self._lost_at = 0.0  # when the queue is taken for dead, unless it sends something before
+        self._waiting: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
+        self._consecutive_disconnects = 0
+        self._heartbeat_at = 0.0  # In the state PAUSING, this is the time to reconnect.
+        self._lost_at = 0.0  # The queue is considered dead if it stays silent until this time.
 
     def start(self, now: float) -> WorkerEffects:
         self.state = WorkerState.IDLE
@@ -381,7 +423,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return []
         if message.command is WorkerCommand.DISCONNECT:
             return self._obey_disconnect(now)
-        self._disconnects = 0
+        self._consecutive_disconnects = 0
         self._lost_at = now + self._pulse.silence_s
         if message.command is WorkerCommand.HEARTBEAT:
             return []
@@ -392,7 +434,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return self._begin_next() if self.state is WorkerState.IDLE else []
 
     def progress(self, now: float, progress: Progress) -> None:
-        """The queue's heartbeats wait behind a request, and some queues send none until they have the whole reply."""
+        """Postpone the timeout: heartbeats queue behind a large request, and some queues send none during a reply."""
         self._lost_at = now + self._pulse.silence_s
 
     def send_part(self, now: float, body: Frames) -> WorkerEffects:
@@ -406,7 +448,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return self._send(now, message) if self.state is WorkerState.WORKING else []
 
     def reply(self, now: float, body: Frames) -> WorkerEffects:
-        """Send the reply, or its last part. A client that would take an error for a result gets nothing."""
+        """Send the reply, or its last part. An error reply is sent only to a client that understands it."""
         self._check_working()
         if self.state is WorkerState.ORPHANED:
             return self._reconnect(now, WorkerEvent.LATE)
@@ -434,7 +476,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return self.start(now)
 
     def leave(self, now: float) -> WorkerEffects:
-        """Tell the queue that this worker ends, if the protocol can say that."""
+        """Send DISCONNECT to the queue, if the protocol has that command."""
         return self._send(now, WorkerMessage(WorkerCommand.DISCONNECT))
 
     def handle_timeout(self, now: float) -> WorkerEffects:
@@ -462,14 +504,14 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return [DeliverItem(list(request.body))]
 
     def _obey_disconnect(self, now: float) -> WorkerEffects:
-        self._disconnects += 1
+        self._consecutive_disconnects += 1
         if self.state is WorkerState.WORKING:
             self.state = WORKER_STATES.after(self.state, WorkerEvent.DISMISSED)
             return []
         self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
-        if self._disconnects < 2:
+        if self._consecutive_disconnects < 2:
             return self._reconnect(now, WorkerEvent.RETRY)
-        self._heartbeat_at = now + self._backoff.pause_s(self._disconnects - 1, self._rng)
+        self._heartbeat_at = now + self._backoff.pause_s(self._consecutive_disconnects - 1, self._rng)
         return []
 
     def _reconnect(self, now: float, event: WorkerEvent, *, lingers: bool = False) -> WorkerEffects:
@@ -539,11 +581,12 @@ class RegisteredWorker:
         self.asked_at = 0.0  # when the request was sent
         self.lost_at = 0.0
         self.reply_by = 0.0
-        self.sends_heartbeats_at_work = False  # many workers cannot; their silence means nothing while they work
+        # Many workers cannot send heartbeats while they are busy, so their silence does not indicate a failure.
+        self.sends_heartbeats_at_work = False
 
 
 class QueuedRequest:
-    """A client's request. ``address`` leads back to the client: its routing id, and its frames before the empty one."""
+    """A client's request. ``address`` is the return envelope: the routing id and the frames before the delimiter."""
 
     __slots__ = ("address", "body", "expires_at", "is_partly_answered", "tries")
 
@@ -563,14 +606,14 @@ class ServiceQueue:
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.waiting: deque[QueuedRequest] = deque()
-        self.idle: dict[bytes, RegisteredWorker] = {}  # the one that has waited longest comes first
+        self.idle: dict[bytes, RegisteredWorker] = {}  # The longest-idle worker comes first.
         self.workers = 0
 
     def next_worker(self) -> RegisteredWorker:
         return self.idle.pop(next(iter(self.idle)))
 
     def drop_expired(self, now: float) -> int:
-        """Drop the requests that have waited too long; how many."""
+        """Drop the requests that have waited too long, and return their number."""
         count = 0
         while self.waiting and self.waiting[0].expires_at <= now:
             self.waiting.popleft()
@@ -604,7 +647,7 @@ class WorkerQueueMachine(QueueMachine):
         return True
 
     def give_up(self, request: QueuedRequest) -> list[Effect[None]]:
-        """The request has cost too many workers, or was answered in part."""
+        """Drop a request that cannot be retried, because it has used up its attempts or was partly answered."""
         self._dropped += 1
         return []
 
@@ -646,12 +689,12 @@ class WorkerQueueMachine(QueueMachine):
         return self.receive_from_registered(now, worker, message)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        """A worker has gone, or a client, which needs nothing then."""
+        """Remove a worker that has become unreachable. An unreachable client needs no cleanup."""
         worker = self._workers.get(frames[0]) if socket == WORKERS else None
         if worker is None:
             return []
         if worker.request is not None and frames[1:] != self._heartbeat:
-            worker.request.tries -= 1  # it did not reach the worker
+            worker.request.tries -= 1  # The request never reached the worker.
         return self._remove(now, worker)
 
     def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
@@ -660,7 +703,7 @@ class WorkerQueueMachine(QueueMachine):
         return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
 
     def progress(self, now: float, progress: Progress) -> None:
-        """The time in which a request or its reply is in transit does not count as the worker's."""
+        """Extend a worker's deadline while its request or its reply is in transit."""
         worker = self._workers.get(progress.peer)
         if worker is None or worker.request is None:
             return
@@ -741,7 +784,7 @@ class WorkerQueueMachine(QueueMachine):
         self._expect_sign_of_life(now, worker)
 
     def _expect_sign_of_life(self, now: float, worker: RegisteredWorker) -> None:
-        """Set when a busy worker is lost."""
+        """Set the deadline after which a busy worker is considered lost."""
         silent_at = now + self._pulse.silence_s if worker.sends_heartbeats_at_work else worker.reply_by
         worker.lost_at = min(silent_at, worker.reply_by)
 
@@ -781,7 +824,7 @@ class WorkerQueueMachine(QueueMachine):
         return self._retry_request(now, worker)
 
     def _retry_request(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
-        """Give the request that this worker had to the next one, before those that wait."""
+        """Put this worker's request back at the front of the queue."""
         request = worker.request
         worker.request = None
         if request is None:
@@ -794,12 +837,12 @@ class WorkerQueueMachine(QueueMachine):
         return self._dispatch(now, worker.service)
 
     def _disconnect(self, routing_id: bytes) -> list[Effect[None]]:
-        """Answer what breaks the protocol."""
+        """Count a protocol violation, and disconnect the worker."""
         self.refused += 1
         return self._dismiss(routing_id)
 
     def _dismiss(self, routing_id: bytes) -> list[Effect[None]]:
-        """Tell a worker to register again, if the protocol can say that."""
+        """Send DISCONNECT, which makes a worker register again, if the protocol has that command."""
         frames = self._codec.encode(WorkerMessage(WorkerCommand.DISCONNECT))
         return [SendMessage(WORKERS, [routing_id, *frames])] if frames else []
 

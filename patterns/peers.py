@@ -1,7 +1,7 @@
 """Peers of a plain socket: wait until they are connected, or until they have subscribed (docs/patterns/peers.md).
 
-ZeroMQ connects in the background, and a publisher drops what nobody has subscribed to yet. Here are the two things to
-wait for instead of sleeping. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Node Coordination".)
+ZeroMQ connects in the background, and a publisher drops messages that have no subscriber yet. These classes replace the
+usual sleep at startup. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Node Coordination".)
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from zmesh.patterns.machine.settings import check_counts, check_times, topics_of
 from zmesh.patterns.machine.sockets import Socket
 
 TIMEOUT_S: Final = 10.0
-POLL_INTERVAL_S: Final = 0.005  # in the classes for asyncio
+POLL_INTERVAL_S: Final = 0.005  # Only the asyncio classes poll.
 
 FAILURES: Final = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
 )
 EVENTS: Final = zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED | FAILURES
-_numbers: Final = itertools.count()  # of monitors
+_monitor_ids: Final = itertools.count()
 
-AnySocket = zmq.Socket[Any]  # of asyncio too
+AnySocket = zmq.Socket[Any]  # This includes the sockets of zmq.asyncio.
 
 
 class _Watch(ABC):
-    """Watches ``_source``, from which ``_read_one`` takes a message; it raises ``zmq.Again`` if there is none."""
+    """Counts peers from the events on ``_source``. ``_read_one`` handles one event, or raises ``zmq.Again``."""
 
     _source: Socket
-    _fault = ""  # of the last handshake, if it has failed
+    _last_handshake_fault = ""
 
     @abstractmethod
     def _read_one(self) -> None: ...
@@ -52,7 +52,7 @@ class _Watch(ABC):
         """Stop watching. The socket stays open."""
 
     def _too_few(self, there: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
-        fault = f". Last connection error: {self._fault}" if self._fault else ""
+        fault = f". Last connection error: {self._last_handshake_fault}" if self._last_handshake_fault else ""
         return RequestTimeout(f"timed out after {timeout_s} s: only {there} of {count} {what}{fault}")
 
     def _read(self) -> None:
@@ -61,9 +61,9 @@ class _Watch(ABC):
                 self._read_one()
 
     def _reached(self, counted: Callable[[], int]) -> int:
-        """How many there are now, or the most that there were at once since the last call of this.
+        """Read all pending events, and return the highest count that an arrival has reached, or the current count.
 
-        A peer may come, be served and leave within moments, and whoever waits for it must not miss it.
+        A peer may connect and leave between two calls, and ``wait`` must not miss that peer.
         """
         peak = 0
         with contextlib.suppress(zmq.Again):
@@ -101,12 +101,12 @@ def _end_of(count: int, timeout_s: float) -> float:
 class _ConnectedPeers(_Watch):
     def __init__(self, socket: AnySocket) -> None:
         self._watched = _plain(socket)
-        address = f"inproc://zmesh-peers-{next(_numbers)}"
+        address = f"inproc://zmesh-peers-{next(_monitor_ids)}"
         self._watched.monitor(address, EVENTS)
         self._source = zmq.Context(socket.context).socket(zmq.PAIR)
         self._source.connect(address)
         self._connected = 0
-        self._failed = 0  # handshakes whose DISCONNECTED has not come yet
+        self._failed = 0  # Counts failed handshakes whose DISCONNECTED event is still to come.
 
     def count(self) -> int:
         """How many peers are connected now."""
@@ -118,14 +118,14 @@ class _ConnectedPeers(_Watch):
 
     def close(self) -> None:
         """Stop watching. The socket stays open."""
-        with contextlib.suppress(zmq.ZMQError):  # it was closed
+        with contextlib.suppress(zmq.ZMQError):  # The socket may already be closed.
             self._watched.monitor(None, 0)
         self._source.close(0)
 
     def _has_server_key(self) -> bool:
         try:
             return self._watched.get(zmq.MECHANISM) == zmq.CURVE and not self._watched.get(zmq.CURVE_SERVER)
-        except zmq.ZMQError:  # it was closed
+        except zmq.ZMQError:  # The socket is closed.
             return False
 
     def _read_one(self) -> None:
@@ -133,7 +133,7 @@ class _ConnectedPeers(_Watch):
         event = message["event"]
         if event == zmq.Event.HANDSHAKE_SUCCEEDED:
             self._connected += 1
-            self._fault = ""
+            self._last_handshake_fault = ""
         elif event == zmq.Event.DISCONNECTED and self._failed:
             self._failed -= 1
         elif event == zmq.Event.DISCONNECTED and self._connected:
@@ -142,15 +142,15 @@ class _ConnectedPeers(_Watch):
             if event & FAILURES:
                 self._failed += 1
             fault = handshake_fault(event, message["value"], has_server_key=self._has_server_key())
-            self._fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
+            self._last_handshake_fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
 
 
 @exported_from("zmesh.patterns")
 class ConnectedPeers(_ConnectedPeers):
-    """Counts the peers of a socket, of any kind but over ``inproc``. Make it before the socket binds or connects."""
+    """Counts a socket's peers, except over ``inproc``. Create this object before the socket binds or connects."""
 
     def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until so many peers are connected, or have been since the last call. Raises ``RequestTimeout``."""
+        """Wait until ``count`` peers are connected, or were since the last call. Raises ``RequestTimeout``."""
         self._wait(self._counted, count, timeout_s, "peers are connected")
 
     def __enter__(self) -> Self:
@@ -165,7 +165,7 @@ class AsyncConnectedPeers(_ConnectedPeers):
     """``ConnectedPeers`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
 
     async def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """As ``ConnectedPeers.wait``."""
+        """Wait until ``count`` peers are connected, or were since the last call. Raises ``RequestTimeout``."""
         await self._wait_async(self._counted, count, timeout_s, "peers are connected")
 
     async def __aenter__(self) -> Self:
@@ -185,7 +185,8 @@ class _Subscriptions(_Watch):
             raise UsageError(
                 "only an XPUB socket can count its subscribers: replace the PUB socket with an XPUB socket"
             )
-        self._source.set(zmq.XPUB_VERBOSER, 1)  # else it tells of the first subscriber of a topic and of the last
+        # By default, XPUB reports only a topic's first subscription and its last unsubscription.
+        self._source.set(zmq.XPUB_VERBOSER, 1)
         self._prefixes: Counter[bytes] = Counter()
 
     def count(self, topic: bytes = b"") -> int:
@@ -208,10 +209,10 @@ class _Subscriptions(_Watch):
 
 @exported_from("zmesh.patterns")
 class Subscriptions(_Subscriptions):
-    """Counts the subscriptions at an XPUB socket. Make it before the socket binds or connects, and do not read it."""
+    """Counts an XPUB socket's subscriptions. Create this before binding or connecting, and never read the socket."""
 
     def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until messages of the topic would go to so many subscribers. Raises ``RequestTimeout``."""
+        """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""
         (topic,) = topics_of(topic)
         self._wait(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected")
 
@@ -221,7 +222,7 @@ class AsyncSubscriptions(_Subscriptions):
     """``Subscriptions`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
 
     async def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """As ``Subscriptions.wait``."""
+        """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""
         (topic,) = topics_of(topic)
         await self._wait_async(
             lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected"
@@ -229,7 +230,7 @@ class AsyncSubscriptions(_Subscriptions):
 
 
 def _plain(socket: object) -> Socket:
-    """The same socket without asyncio."""
+    """Return a blocking wrapper of the same underlying socket."""
     if not isinstance(socket, zmq.Socket):
         raise UsageError(f"{socket!r} is not a socket: pass the result of context.socket(...)")
     return zmq.Socket(socket)

@@ -1,7 +1,7 @@
 """Pipeline: many tasks for many workers, and their results as they come (docs/patterns/pipeline.md).
 
-One program hands out tasks and collects results (the Guide's ventilator and sink). So it knows which tasks are missing,
-and gives the task of a lost worker to another one. A worker gets its next task when it has done the last one.
+One program distributes tasks and collects results (the Guide's ventilator and sink), so it can reassign the task of a
+lost worker. Each worker gets one task at a time.
 (P. Hintjens, The ZeroMQ Guide, chapter 1, "Divide and Conquer".)
 
 The workers are ``ParanoidPirateWorker``s, from ``paranoid_pirate.py``.
@@ -65,6 +65,19 @@ class _Pipeline(Listener[TaskDone]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a pipeline.
+
+        Args:
+            endpoint: The address at which to listen for workers.
+            at_once: The maximum number of unfinished tasks. Further tasks are read as others finish.
+            work_s: The time limit of a task, after which its worker counts as lost and the task is reassigned.
+            tries: The maximum number of workers that one task is assigned to.
+            pulse: The heartbeat interval and timeout.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         check_counts(at_once=at_once)
         self._at_once = at_once
         self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
@@ -84,7 +97,7 @@ class _Pipeline(Listener[TaskDone]):
             raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
     def _add(self, source: Iterator[Task]) -> bool:
-        """Hand out tasks until ``at_once`` are open. Returns whether any is open."""
+        """Submit tasks until ``at_once`` are unfinished. Returns whether any task is unfinished."""
         for task in islice(source, self._at_once - len(self._open)):
             frames = self._codec.encode_body(task)
             number = self._machine.next_number()
@@ -113,19 +126,25 @@ class _Pipeline(Listener[TaskDone]):
 
 @exported_from("zmesh.patterns")
 class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
-    """Listens at ``endpoint`` for ``ParanoidPirateWorker``s, and gives them tasks, one at a time each.
+    """Distributes tasks to ``ParanoidPirateWorker`` processes, and collects the results.
 
-    Up to ``at_once`` tasks are open at a time. The next one is taken from the user when one of them is done. If a
-    worker needs longer than ``work_s`` for a task, it counts as lost, and another one gets the task.
+    Example::
+
+        with Pipeline("tcp://*:5557") as pipeline:
+            for task, result in pipeline.results([b"one", b"two"]):
+                print(task, result)
     """
 
     def results(self, tasks: Iterable[Task], *, return_exceptions: bool = False) -> Iterator[tuple[Task, Body]]:
-        """Yield each task with its answer, as answers arrive, until all are done or ``stop`` is called.
+        """Yield ``(task, result)`` in order of completion, until all tasks are done or ``stop`` is called.
 
-        Raises ``HandlerFailed`` if a worker's handler has failed. With ``return_exceptions``, that error is the task's
-        answer instead, and the other tasks continue.
+        Args:
+            tasks: Each task is one frame, a list of frames or, with a codec, one value.
+            return_exceptions: Whether to yield ``HandlerFailed`` as a task's result instead of raising it.
 
-        Raises ``PeerLost`` if ``tries`` workers were lost one after the other while they worked on the same task.
+        Raises:
+            HandlerFailed: A worker's handler raised an exception.
+            PeerLost: ``tries`` workers were lost while handling the same task.
         """
         self._begin()
         source = iter(tasks)
@@ -147,7 +166,10 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
     async def results(
         self, tasks: Iterable[Task], *, return_exceptions: bool = False
     ) -> AsyncIterator[tuple[Task, Body]]:
-        """As ``Pipeline.results``."""
+        """Yield ``(task, result)`` in order of completion. Raises ``PeerLost`` if a task loses ``tries`` workers.
+
+        A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
+        """
         await until_free(lambda: bool(self._open))
         self._begin()
         source = iter(tasks)
@@ -176,7 +198,7 @@ class PipelineMachine(WorkerQueueMachine):
         return self.add_request(now, b"", [number], frames)
 
     def drop_waiting(self, now: float) -> list[Effect[Any]]:
-        """Nobody wants the results any more. Workers end what they have begun."""
+        """Drop the queued tasks, whose results are no longer wanted. Running tasks continue."""
         self._first_current = self._number + 1
         self.forget_waiting(b"")
         return []

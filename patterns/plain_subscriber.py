@@ -158,7 +158,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
         if self.skips_messages:
-            # The first frame is no key, because many publishers put data or a counter into it.
+            # The first frame cannot serve as the key, because many publishers put data or a counter into it.
             self._unread[socket, next(filter(frames[0].startswith, self._topics), b"")] = frames
         else:
             self._unread[next(self._numbers)] = frames

@@ -33,10 +33,12 @@ WAITING_S: Final = 30.0
 
 @exported_from("zmesh.patterns")
 class PublicationCounters(NamedTuple):
-    """What has passed since the start."""
+    """The message counts of a ``PublicationProxy`` since its start."""
 
-    published: int  # messages from publishers
-    subscriptions: int  # the first to each topic, and the ends of the last
+    published: int
+    """The number of messages that were received from publishers."""
+    subscriptions: int
+    """The number of times that a topic gained its first subscriber or lost its last."""
 
 
 class _PublicationProxy(NamedListener):
@@ -57,13 +59,13 @@ class _PublicationProxy(NamedListener):
         self._drive(self._machine, configs, context)
 
     def statistics(self) -> PublicationCounters:
-        """What has passed since the start."""
+        """Return the message counts since the proxy started."""
         return PublicationCounters(self._machine.published, self._machine.subscriptions)
 
 
 @exported_from("zmesh.patterns")
 class PublicationProxy(_PublicationProxy, BlockingService[None]):
-    """Listens at one endpoint for PUB sockets and at another for SUB sockets. ``run`` serves them."""
+    """Forwards from PUB sockets that connect to ``publishers`` to SUB sockets at ``subscribers``. Call ``run``."""
 
 
 @exported_from("zmesh.patterns")
@@ -92,12 +94,16 @@ class PublicationProxyMachine(PatternMachine[None]):
 
 @exported_from("zmesh.patterns")
 class RequestCounters(NamedTuple):
-    """How many requests wait now, and what has passed since the start."""
+    """The current queue length of a ``RequestProxy``, and its message counts since its start."""
 
-    waiting: int  # now
-    requests: int  # from clients
-    answers: int  # from workers
-    dropped: int  # requests that waited too long or were too many, and answers whose client has gone
+    waiting: int
+    """The number of requests that are waiting for a server now."""
+    requests: int
+    """The number of requests that were received from clients."""
+    answers: int
+    """The number of replies that were received from servers."""
+    dropped: int
+    """The number of requests that expired or overflowed the queue, plus replies whose client had disconnected."""
 
 
 class _RequestProxy(NamedListener):
@@ -120,15 +126,15 @@ class _RequestProxy(NamedListener):
         self._drive(self._machine, configs, context)
 
     def statistics(self) -> RequestCounters:
-        """How many requests wait now, and what has passed since the start."""
+        """Return the current queue length, and the message counts since the proxy started."""
         return self._machine.statistics()
 
 
 @exported_from("zmesh.patterns")
 class RequestProxy(_RequestProxy, BlockingService[None]):
-    """Listens at one endpoint for REQ sockets and at another for REP sockets, which get requests in turn.
+    """Forwards requests from REQ sockets at ``clients`` to REP sockets at ``servers``, round-robin. Call ``run``.
 
-    While no server is connected, up to ``waiting`` requests wait for one, for ``waiting_s``.
+    While no server is connected, up to ``waiting`` requests are queued, each for at most ``waiting_s`` seconds.
     """
 
 
@@ -148,8 +154,8 @@ class RequestProxyMachine(PatternMachine[None]):
         check_times(waiting_s=waiting_s)
         self._max_waiting = waiting
         self._waiting_s = waiting_s
-        self._waiting: deque[tuple[float, Frames]] = deque()  # until when; the oldest comes first
-        self._sent_until = 0.0  # of the request that was sent last
+        self._waiting: deque[tuple[float, Frames]] = deque()  # Holds (expiry time, request), oldest first.
+        self._last_sent_expires_at = 0.0
         self._try_at: float | None = None
         self._requests = self._answers = self._dropped = 0
 
@@ -162,7 +168,7 @@ class RequestProxyMachine(PatternMachine[None]):
             return [SendMessage(CLIENTS, frames)]
         self._requests += 1
         if not self._waiting:
-            self._sent_until = now + self._waiting_s
+            self._last_sent_expires_at = now + self._waiting_s
             return [SendMessage(SERVERS, frames)]
         if len(self._waiting) >= self._max_waiting:
             self._dropped += 1
@@ -171,11 +177,11 @@ class RequestProxyMachine(PatternMachine[None]):
         return []
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        """No server has room, or the client has gone."""
+        """Requeue a request that no server could accept, or drop a reply whose client has disconnected."""
         if socket == CLIENTS:
             self._dropped += 1
         else:
-            self._waiting.appendleft((self._sent_until, frames))
+            self._waiting.appendleft((self._last_sent_expires_at, frames))
             self._try_at = now + POLL_INTERVAL_S
         return []
 
@@ -188,7 +194,7 @@ class RequestProxyMachine(PatternMachine[None]):
             self._try_at = None
             return []
         self._try_at = now
-        self._sent_until, frames = self._waiting.popleft()
+        self._last_sent_expires_at, frames = self._waiting.popleft()
         return [SendMessage(SERVERS, frames)]
 
     def next_deadline(self) -> float | None:

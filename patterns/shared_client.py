@@ -1,7 +1,6 @@
 """Shared client: one client that any thread may call, with many requests at a time (docs/patterns/shared-client.md).
 
-ZeroMQ's sockets belong to one thread. This client keeps its socket in a thread of its own, and asks again as a Lazy
-Pirate does.
+ZeroMQ sockets are not thread-safe, so this client keeps its socket in a dedicated thread. It retries like Lazy Pirate.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
         self._drive(self._machine, {SERVER: config}, context)
 
     async def request(self, *frames: Any) -> Body:
-        """The answer's frames. The request must be idempotent, because it may be acted on several times.
+        """Send a request, and return the reply. The request must be idempotent, because it may be retried.
 
         Raises ``RequestTimeout`` when no try was answered, and ``HandlerFailed`` if the handler has failed.
         """
@@ -76,7 +75,13 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class SharedClient:
-    """A thread-safe request-reply client with retries. Any thread may call it or close it."""
+    """A thread-safe request-reply client with retries. Any thread may call it or close it.
+
+    Example::
+
+        with SharedClient("tcp://127.0.0.1:5555") as client, ThreadPoolExecutor() as pool:
+            replies = list(pool.map(client.request, [b"one", b"two"]))
+    """
 
     def __init__(
         self,
@@ -89,6 +94,17 @@ class SharedClient:
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client, and start its background thread.
+
+        Args:
+            endpoint: The address of a REP socket, or of a server that echoes the request's envelope.
+            timeout_s: How long each attempt waits for the reply.
+            tries: The maximum number of attempts per request.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._client = AsyncSharedClient(
             endpoint,
             timeout_s=timeout_s,
@@ -111,7 +127,7 @@ class SharedClient:
         answer = self.submit(*frames)
         try:
             return answer.result()
-        except BaseException:  # Ctrl-C too
+        except BaseException:  # Ctrl-C also cancels the request.
             answer.cancel()
             raise
 
@@ -150,7 +166,7 @@ class SharedClient:
         self.close()
 
     def _lock(self) -> threading.Lock:
-        """So that no call comes after the loop's last turn. The lock of a parent process may never be released."""
+        """Return the lock that orders ``submit`` and ``close``. A forked child needs a new, unlocked one."""
         return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def _start(self) -> None:
@@ -180,21 +196,21 @@ class SharedClient:
 class SharedClientMachine(PatternMachine[list[bytes]]):
     """Sends requests with the frames of a REQ socket that has ``REQ_CORRELATE`` set, without waiting in between.
 
-    A request that is late is sent again. If nothing has come since it was sent, the connection is given up, and all
-    open requests go over a new one.
+    A request that times out is sent again. If no message at all has arrived since it was sent, the client reconnects
+    and resends all pending requests.
     """
 
     def __init__(self, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
         check_times(timeout_s=timeout_s)
         check_counts(tries=tries)
-        self.refused = 0  # messages that answer nothing; mostly further answers to a request that has one
+        self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
         self._timeout_s = timeout_s
         self._tries = tries
-        # By number. The next to retry comes first.
+        # Requests are keyed by number, and ordered by retry time.
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
-        self._heard_at = 0.0  # or connected
-        self._answered_sent_at = 0.0  # of the latest request that was answered
+        self._heard_at = 0.0  # This is the time of the last message, progress or reconnect.
+        self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._number = (self._number + 1) % 2**32

@@ -74,13 +74,14 @@ class _SnailPublisher(Listener[None]):
         """
         if type(topic) is not bytes or len(topic) > self._codec.limit_bytes:
             check_frames([topic], self._codec.limit_bytes)
-        body = self._codec.encode(frames, copy) if frames or self._codec.has_values else ()  # a topic alone will do
+        # A message may consist of only a topic.
+        body = self._codec.encode(frames, copy) if frames or self._codec.has_values else ()
         self._driver.act(self._machine.publish, topic, body)
 
 
 @exported_from("zmesh.patterns")
 class SnailPublisher(_SnailPublisher, BlockingHandle[None]):
-    """Listens at ``endpoint``. It queues up to ``waiting`` messages for each subscriber, and drops any more."""
+    """Publishes timestamped messages at ``endpoint``. Messages beyond ``waiting`` per subscriber are dropped."""
 
 
 @exported_from("zmesh.patterns")
@@ -110,6 +111,19 @@ class _SnailSubscriber(Handle[TimedMessage]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Subscribe to one or several publishers.
+
+        Args:
+            endpoint: The address of a ``SnailPublisher``, or a list of addresses.
+            topics: The topic prefixes to subscribe to. The default matches every topic.
+            newest: Whether to keep only the newest unread message per topic and publisher.
+            max_delay_s: The subscriber fails if a message is read more than this many seconds late.
+            waiting: The subscriber fails if more than this many messages are unread.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = SnailSubscriberMachine(max_delay_s=max_delay_s, waiting=waiting, newest=newest)
         self._codec = codec_of(codec, max_frame_bytes)
         self._is_newest = newest
@@ -131,15 +145,12 @@ class _SnailSubscriber(Handle[TimedMessage]):
 
 @exported_from("zmesh.patterns")
 class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
-    """Subscribes to the publishers at ``endpoint``, one or several. ``topics`` are prefixes; ``b""`` is all topics.
-
-    With ``newest`` it skips every message that a later one of the same topic and publisher has replaced.
-    """
+    """A subscriber that raises ``TooSlow`` instead of delivering stale messages: ``for topic, value in subscriber``."""
 
     def next(self, timeout_s: float | None = None) -> list[Any] | None:
         """The next message: its topic, then its frames or its value. None after ``timeout_s``, or after ``stop``.
 
-        Once it has raised ``TooSlow``, it always does.
+        Raises ``TooSlow`` if the subscriber has fallen behind, and on every call after that.
         """
         while True:
             if self._is_newest:
@@ -169,7 +180,7 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
     """``SnailSubscriber`` for asyncio: ``async for topic, value in subscriber``."""
 
     async def next(self) -> list[Any]:
-        """The next message, topic first. Once it has raised ``TooSlow``, it always does."""
+        """Return the next message, topic first. Once the subscriber falls behind, every call raises ``TooSlow``."""
         while True:
             self._machine.check_alive()
             message = await self._driver.next()
@@ -194,7 +205,7 @@ _STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")  # the run, and the publisher's
 
 
 class SnailPublisherMachine(PatternMachine[None]):
-    """``run`` is 8 random bytes, new with each start, because each start may have a clock of its own."""
+    """Timestamps messages. ``run`` is 8 random bytes that identify the clock, which may change at each start."""
 
     def __init__(self, run: bytes) -> None:
         self._run = run
@@ -225,12 +236,12 @@ STATES: Final = StateTable(
 )
 
 BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING  # raising ``waiting`` raises the limit in bytes too
-MAX_CLOCKS: Final = 1000  # of publishers that are remembered
+MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
 DRIFT: Final = 0.0002  # how far two clocks of 100 ppm may drift apart, in seconds per second
 
 
 class PublisherClock:
-    """Measures how late messages are, without knowing the publisher's clock: the quickest one counts as not late.
+    """Measures delay without synchronized clocks, by assuming that the fastest message had no delay.
 
     This is the base delay of S. Shalunov et al., Low Extra Delay Background Transport, RFC 6817, 2012. Here it may grow
     as slowly as clocks drift, so that a queue that grows for hours is noticed too.
@@ -239,25 +250,24 @@ class PublisherClock:
     __slots__ = ("_min_offset_s", "_seen_at")
 
     def __init__(self) -> None:
-        self._min_offset_s = (
-            math.inf
-        )  # the smallest difference of arrival, by our clock, and departure, by the publisher's
+        # This is the smallest difference between arrival (by our clock) and departure (by the publisher's clock).
+        self._min_offset_s = math.inf
         self._seen_at = 0.0
 
     def learn(self, now: float, sent_at: float) -> None:
-        """A message has arrived."""
+        """Update the base delay with a message that has just arrived."""
         drifted_s = self._min_offset_s + DRIFT * (now - self._seen_at)
         taken_s = now - sent_at
         self._min_offset_s = drifted_s if drifted_s < taken_s else taken_s
         self._seen_at = now
 
     def delay_s(self, now: float, sent_at: float) -> float:
-        """How much later than the quickest message this one is now."""
+        """Return a message's current delay, relative to the fastest message."""
         return now - sent_at - self._min_offset_s
 
 
 class SnailSubscriberMachine(PatternMachine[TimedMessage]):
-    """Its user must pass each message to ``take`` when he is about to act on it."""
+    """Detects a slow consumer. The caller must pass each message to ``take`` just before processing it."""
 
     def __init__(self, *, max_delay_s: float = MAX_DELAY_S, waiting: int = MAX_WAITING, newest: bool = False) -> None:
         check_times(max_delay_s=max_delay_s)
@@ -267,11 +277,12 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._max_delay_s = max_delay_s
         self._max_waiting = waiting
         self._waiting = 0
-        self._oldest_since = 0.0  # the oldest waiting message has waited since then, at least
-        self._clocks: dict[bytes, PublisherClock] = {}  # by run, in order of arrival
+        self._oldest_since = 0.0  # The oldest unread message arrived at or before this time.
+        self._clocks: dict[bytes, PublisherClock] = {}  # The keys are run ids, oldest first.
         self._reason = ""
         self.skips_messages = newest
-        self._newest: dict[tuple[PublisherClock, bytes], TimedMessage] | None = {} if newest else None  # not taken
+        # With ``newest``, this holds the newest unread message for each publisher and topic.
+        self._newest: dict[tuple[PublisherClock, bytes], TimedMessage] | None = {} if newest else None
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[TimedMessage]]:
         if len(frames) < 2 or len(frames[1]) != _STAMP.size:
@@ -298,7 +309,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
                 return []
         elif not self._waiting:
             self._oldest_since = now
-        elif now - self._oldest_since > self._max_delay_s:  # ``take`` would fail, so do not hold messages until then
+        elif now - self._oldest_since > self._max_delay_s:  # Fail early, because ``take`` would fail anyway.
             self._die(SnailEvent.LATE, self._lateness(now - self._oldest_since))
             return []
         self._waiting += 1

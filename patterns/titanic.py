@@ -80,7 +80,7 @@ class JobKind(enum.Enum):
 
 
 class DiskJob(NamedTuple):
-    """Do this with the disk, then call ``TitanicMachine.finish_job``. ``socket`` is the one that waits for it."""
+    """A storage operation, whose result goes to ``TitanicMachine.finish_job``. ``socket`` names the requester."""
 
     kind: JobKind
     request_id: bytes = b""
@@ -90,10 +90,16 @@ class DiskJob(NamedTuple):
 
 @exported_from("zmesh.patterns")
 class TitanicClient(MajordomoClient):
-    """A Majordomo client that can also submit requests to a Titanic server, and fetch their replies later."""
+    """A Majordomo client that can also submit requests to a Titanic server, and fetch their replies later.
+
+    Example::
+
+        with TitanicClient("tcp://127.0.0.1:5555") as client:
+            reply = client.wait(client.submit("upper", b"hello"), timeout_s=60)
+    """
 
     def submit(self, service: str | bytes, *frames: Any) -> str:
-        """Leave a request for ``service``. Returns its id, with which any client can fetch the answer.
+        """Store a request for ``service``, and return its id, with which any client can fetch the reply.
 
         The request is on the server's disk when this returns.
         """
@@ -101,12 +107,12 @@ class TitanicClient(MajordomoClient):
         return _read_id(self._ask(JobKind.SAVE_REQUEST, body))
 
     def fetch(self, request_id: str) -> Body | None:
-        """The answer; None if there is none yet. Raises ``HandlerFailed``, and ``PeerError`` for an unknown id."""
+        """Return the reply, or None if it is pending. Raises ``HandlerFailed``, or ``PeerError`` for an unknown id."""
         answer = self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
     def wait(self, request_id: str, timeout_s: float) -> Body:
-        """The answer, as soon as it arrives. Raises ``RequestTimeout``, and what ``fetch`` raises."""
+        """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
         while (answer := self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
             if time.monotonic() >= until:
@@ -115,7 +121,7 @@ class TitanicClient(MajordomoClient):
         return self._codec.decode(answer)
 
     def forget(self, request_id: str) -> None:
-        """Delete the request with its answer. If no service has answered it yet, none will."""
+        """Delete a request and its reply. A request that is still queued will not be sent to its service."""
         self._ask(JobKind.DELETE, [_encode_id(request_id)])
 
     def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
@@ -127,17 +133,17 @@ class AsyncTitanicClient(AsyncMajordomoClient):
     """``TitanicClient`` for asyncio."""
 
     async def submit(self, service: str | bytes, *frames: Any) -> str:
-        """As ``TitanicClient.submit``."""
+        """Store a request for ``service`` on the server's disk, and return the id for ``fetch`` and ``wait``."""
         body = [encode_service(service), *self._codec.encode(frames)]
         return _read_id(await self._ask(JobKind.SAVE_REQUEST, body))
 
     async def fetch(self, request_id: str) -> Body | None:
-        """The answer; None if there is none yet. Raises ``HandlerFailed``, and ``PeerError`` for an unknown id."""
+        """Return the reply, or None if it is pending. Raises ``HandlerFailed``, or ``PeerError`` for an unknown id."""
         answer = await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
     async def wait(self, request_id: str, timeout_s: float) -> Body:
-        """The answer, as soon as it arrives. Raises ``RequestTimeout``, and what ``fetch`` raises."""
+        """Poll ``fetch`` until the reply exists, and return it. Raises ``RequestTimeout`` after ``timeout_s``."""
         until = time.monotonic() + timeout_s
         while (answer := await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
             if time.monotonic() >= until:
@@ -146,7 +152,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         return self._codec.decode(answer)
 
     async def forget(self, request_id: str) -> None:
-        """As ``TitanicClient.forget``."""
+        """Delete a request and its reply. A request that is still queued will not be sent to its service."""
         await self._ask(JobKind.DELETE, [_encode_id(request_id)])
 
     async def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
@@ -188,6 +194,21 @@ class _TitanicServer(Handle[DiskJob]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a server.
+
+        Args:
+            endpoint: The address of the Majordomo broker.
+            path: The SQLite file that stores requests and replies.
+            callers: How many stored requests are forwarded concurrently.
+            work_s: How long to wait for a service's reply.
+            retry_s: The delay before an unresponsive service is tried again.
+            keep_s: The age at which a request and its reply are deleted.
+            max_file_bytes: The size limit of the file.
+            pulse: The heartbeat interval and timeout.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         check_times(work_s=work_s, retry_s=retry_s, keep_s=keep_s)
         check_counts(callers=callers, max_file_bytes=max_file_bytes)
         self._open_store = partial(TitanicStore, path_of(path), max_file_bytes=max_file_bytes, keep_s=keep_s)
@@ -207,17 +228,13 @@ class _TitanicServer(Handle[DiskJob]):
 
 @exported_from("zmesh.patterns")
 class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
-    """Keeps requests in the file ``path``, and sends them to the services of the Majordomo broker at ``endpoint``.
-
-    It asks up to ``callers`` services at a time, for ``work_s`` each, and asks one that did not answer again after
-    ``retry_s``. Requests that nobody has closed are deleted after ``keep_s``.
-    """
+    """Stores requests on disk, and forwards them to Majordomo services until they reply. Call ``run`` to serve."""
 
     def run(self, for_s: float | None = None) -> None:
-        """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed."""
+        """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed."""
         until = None if for_s is None else time.monotonic() + for_s
         while (job := self._driver.next(None if until is None else until - time.monotonic())) is not None:
-            with self._driver.handling(job):  # Ctrl-C may end it, and somebody may run it again
+            with self._driver.handling(job):  # After Ctrl-C interrupts a job, ``run`` may be called again.
                 status, frames = self._store.do(job)
             self._driver.act(self._machine.finish_job, job, status, frames)
 
@@ -306,20 +323,20 @@ Effects = list[Effect[DiskJob]]
 
 
 class _Caller:
-    """One of the clients. It first asks the broker whether the service has workers, then sends the request."""
+    """A Majordomo client that forwards stored requests, after checking that their service has workers."""
 
     def __init__(self, work_s: float) -> None:
         self.client = MajordomoClientMachine(1, timeout_s=work_s, tries=1)
         self.request_id = b""
         self.service = b""
-        self.is_checking = False  # whether the service has workers
+        self.is_checking = False  # True while the broker is being asked whether the service has workers.
         self.answer: list[bytes] = []
 
 
 class TitanicMachine(PatternMachine[DiskJob]):
     """Runs the three workers and the callers. It remembers the ids and services of requests, and no bodies.
 
-    A service that does not answer is left alone for ``retry_s``.
+    A service that does not reply is retried after ``retry_s``.
     """
 
     def __init__(
@@ -342,10 +359,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
             **self._workers,
             **{name: caller.client for name, caller in self._callers.items()},
         }
-        self._states: dict[bytes, StoredRequestState] = {}  # of requests without an answer
-        self._waiting: dict[bytes, deque[bytes]] = {}  # ids of requests by service; the service to ask next comes first
-        self._retry_at: dict[bytes, float] = {}  # services that have not answered
-        self._available: dict[bytes, None] = {}  # services that have answered, so no need to ask for their workers
+        self._states: dict[bytes, StoredRequestState] = {}  # Only unanswered requests are tracked.
+        self._waiting: dict[bytes, deque[bytes]] = {}  # Maps services, in round-robin order, to request ids.
+        self._retry_at: dict[bytes, float] = {}  # Maps each unresponsive service to its retry time.
+        self._available: dict[bytes, None] = {}  # These services have replied, and need no check for workers.
         self._delete_old_at = 0.0
 
     @property
@@ -356,7 +373,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def restore(self, requests: Iterable[tuple[bytes, bytes]]) -> None:
         """Add the requests that are on the disk without an answer: ids and services. Call this before ``start``."""
         for request_id, service in requests:
-            if request_id not in self._states:  # this server was open before
+            if request_id not in self._states:  # A reopened server already knows some requests.
                 self._add(request_id, service)
 
     def start(self, now: float) -> Effects:
@@ -364,7 +381,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         effects = [
             effect for name, part in self._parts.items() for effect in self._translate(now, name, part.start(now))
         ]
-        for name, caller in self._callers.items():  # answers to the sockets of an earlier start never arrive
+        for name, caller in self._callers.items():  # Requests from before a reopen will never get a reply.
             effects += self._translate(now, name, caller.client.cancel(now, 0))
             self._put_back(caller)
         return [*effects, *self._ask_services(now)]
@@ -395,13 +412,13 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return min([self._delete_old_at, *self._retry_at.values(), *(at for at in deadlines if at is not None)])
 
     def leave(self, now: float) -> Effects:
-        """Tell the broker that the workers end."""
+        """Disconnect the three workers from the broker."""
         return [
             effect for name, worker in self._workers.items() for effect in self._translate(now, name, worker.leave(now))
         ]
 
     def finish_job(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
-        """The job is done, or has failed."""
+        """Handle the result of a storage operation."""
         if job.kind is JobKind.DELETE_OLD:
             return []
         if job.socket in self._callers:
@@ -419,7 +436,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     # -- what the workers and callers do -------------------------------------------------------------------------------
 
     def _translate(self, now: float, name: str, effects: Iterable[Effect[list[bytes]]]) -> Effects:
-        """Carry out the effects of a part, whose socket is called like the part itself here."""
+        """Convert the effects of the worker or caller ``name``, whose socket has the same name."""
         translated: Effects = []
         for effect in effects:
             if isinstance(effect, SendMessage):
@@ -464,7 +481,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return True
 
     def _take_request(self, service: bytes) -> bytes:
-        """The first open request of this service, or b"". The other services' turn comes before its next request."""
+        """Pop the service's next request id, or b"", and move the service to the end of the round-robin order."""
         requests = self._waiting.pop(service)
         while requests and requests[0] not in self._states:
             requests.popleft()
@@ -538,7 +555,8 @@ class TitanicMachine(PatternMachine[DiskJob]):
 # -- the disk ----------------------------------------------------------------------------------------------------------
 
 PAGE_BYTES: Final = 4096
-SPARE_BYTES: Final = 8 * 1024 * 1024  # for SQLite's log, which has 1,000 pages before it is written back, and a request
+# This much disk space is reserved for SQLite's write-ahead log (1,000 pages between checkpoints) and one request.
+SPARE_BYTES: Final = 8 * 1024 * 1024
 _LENGTH: Final = struct.Struct("<I")
 
 _SCHEMA: Final = """

@@ -1,4 +1,4 @@
-"""Transfer: something large in chunks, no faster than the receiver takes them (docs/patterns/transfer.md).
+"""Transfer: resumable transfer of large data in chunks, with flow control (docs/patterns/transfer.md).
 
 The client grants the server credit, in chunks and bytes, and after an interruption resumes where it was. (P. Hintjens,
 The ZeroMQ Guide, chapter 7, "Transferring Files"; credit as in H. T. Kung, T. Blackwell and A. Chapman, Credit-based
@@ -43,7 +43,8 @@ TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 IDLE_S: Final = 60.0
 MAX_TRANSFERS: Final = 10_000
-MAX_WINDOW: Final = 64  # chunks; a server queues no more for a client, and gives up a client that grants more
+# The server queues at most this many chunks per client, and may drop a client that grants more credit.
+MAX_WINDOW: Final = 64
 
 # The names of the client's socket, and of the server's.
 SERVER: Final = "server"
@@ -52,14 +53,16 @@ CLIENTS: Final = "clients"
 
 @exported_from("zmesh.patterns")
 class Window(NamedTuple):
-    """How much a client can hold that its user has not taken yet."""
+    """The flow control window: how much data may be in transit to a client, or waiting to be read."""
 
-    chunks: int = MAX_WINDOW  # at most 64
-    size_bytes: int = 8 * 1024 * 1024  # of all chunks together; the last may go beyond it
+    chunks: int = MAX_WINDOW
+    """The maximum number of chunks, from 1 to 64."""
+    size_bytes: int = 8 * 1024 * 1024
+    """The maximum total size of the chunks. The last chunk may exceed it."""
 
 
 class Chunk(NamedTuple):
-    """A part of what the client fetches; after the last part one without a body."""
+    """One chunk of a transfer. A body of None marks the end."""
 
     body: bytes | None
 
@@ -76,21 +79,39 @@ class _TransferClient(Handle[Chunk]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a client.
+
+        Args:
+            endpoint: The server's address.
+            window: The limit on data that is in transit or unread.
+            timeout_s: How long each attempt waits for the next chunk.
+            tries: The maximum number of attempts per chunk.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = TransferClientMachine(window, timeout_s=timeout_s, tries=tries)
         config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
         self._drive(self._machine, {SERVER: config}, context)
-        keep_freed_memory()  # credit comes in bursts: otherwise page faults take a third of the CPU time
+        keep_freed_memory()  # Chunks arrive in bursts, so page faults would otherwise take a third of the CPU time.
 
 
 @exported_from("zmesh.patterns")
 class TransferClient(_TransferClient, BlockingHandle[Chunk]):
-    """Fetches from the server at ``endpoint``. ``window`` limits what is under way and waiting here."""
+    """Downloads data from the ``TransferServer`` at ``endpoint``. ``window`` limits the unread data.
+
+    Example::
+
+        with TransferClient("tcp://127.0.0.1:5555") as client, open("copy.bin", "wb") as file:
+            file.writelines(client.fetch(b"model.bin"))
+    """
 
     def fetch(self, name: bytes, first: int = 0) -> Iterator[bytes]:
-        """The chunks of ``name`` in order, each once, beginning with number ``first``.
+        """Yield the chunks of ``name`` in order, each exactly once. To resume, pass a chunk number as ``first``.
 
-        Raises ``RequestTimeout`` when a chunk did not arrive within ``tries`` times ``timeout_s``, and ``Refused`` when
-        the server refuses.
+        Raises:
+            RequestTimeout: A chunk did not arrive in ``tries`` attempts of ``timeout_s`` each.
+            Refused: The server rejected the request, or could not read a chunk.
         """
         check_frames([name])
         self._driver.act(self._machine.fetch, name, first)
@@ -111,7 +132,7 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
     """``TransferClient`` for asyncio: ``async with`` opens and closes it."""
 
     async def fetch(self, name: bytes, first: int = 0) -> AsyncIterator[bytes]:
-        """As ``TransferClient.fetch``, for ``async for``."""
+        """Yield the chunks of ``name`` in order, from chunk ``first``. Raises ``RequestTimeout`` or ``Refused``."""
         check_frames([name])
         await until_free(lambda: self._machine.state is not TransferClientState.IDLE)
         self._driver.act(self._machine.fetch, name, first)
@@ -150,9 +171,19 @@ class _TransferServer(Listener[ChunkRequest]):
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
+        """Create a server.
+
+        Args:
+            endpoint: The address at which to listen.
+            idle_s: The server forgets a transfer that is idle for this long. Its client can still resume.
+            transfers: The maximum number of concurrent transfers.
+            max_frame_bytes: The size limit of a chunk.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
         self._machine = TransferServerMachine(idle_s=idle_s, transfers=transfers)
         self._codec = FrameCodec(max_frame_bytes)
-        # ZeroMQ counts in steps of half a queue what has left it: a whole window must fit into the other half.
+        # ZeroMQ frees queue capacity in steps of half the high-water mark, so a whole window must fit into one half.
         defaults: Options = {zmq.SNDHWM: 2 * MAX_WINDOW + 2}
         config = SocketConfig(
             zmq.ROUTER, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
@@ -166,7 +197,7 @@ class _TransferServer(Listener[ChunkRequest]):
         self._driver.act(self._machine.reply, request, chunk)
 
     def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
-        """Tell the client at once that there is no chunk for it, and why. Raises what must end ``serve``."""
+        """Report a failed read to the client. Re-raises the error if it must end ``serve``."""
         if not self._driver.is_open:
             raise error
         if isinstance(error, Refused):
@@ -183,17 +214,18 @@ class _TransferServer(Listener[ChunkRequest]):
 
 @exported_from("zmesh.patterns")
 class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
-    """Listens at ``endpoint``. For each client it holds no more in memory than the client has room for."""
+    """Serves chunked downloads at ``endpoint``. The memory per client is limited by that client's ``Window``."""
 
     def serve(
         self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False, for_s: float | None = None
     ) -> None:
-        """Call ``read(name, number)`` for each chunk, until ``stop`` is called. Numbers begin at 0; None is the end.
+        """Serve chunks until ``stop`` is called.
 
-        If ``read`` raises ``Refused``, the client gets it too, with its text. Any other exception is logged, and the
-        client gets ``Refused`` with the exception's name. With ``raise_errors``, it also ends this method.
-
-        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
+        Args:
+            read: Called as ``read(name, number)``, counting from 0, and returns the chunk, or None after the last.
+                ``Refused`` is passed on to the client. Other exceptions are logged, and sent by name as ``Refused``.
+            raise_errors: Whether exceptions other than ``Refused`` also propagate from this method.
+            for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
         check_handler(read)
         for request in self._driver.items(for_s):
@@ -212,7 +244,7 @@ class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
     """``TransferServer`` for asyncio: ``async with`` opens and closes it."""
 
     async def serve(self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False) -> None:
-        """As ``TransferServer.serve``, until it is cancelled. ``read`` may be a coroutine function."""
+        """Serve until cancelled. ``read(name, number)``, which may be async, returns a chunk, or None at the end."""
         check_handler(read)
         while True:
             request = await self._driver.next()
@@ -236,7 +268,7 @@ CHUNK: Final = b"\x11"
 END: Final = b"\x12"
 REFUSED: Final = b"\x13"
 
-MAX_CHUNKS: Final = 2**32  # of one transfer, so that no client can make the server seek further
+MAX_CHUNKS: Final = 2**32  # Limits how far a client can make the server seek.
 
 _HEADER: Final = struct.Struct(">cIQ")
 _CREDIT: Final = struct.Struct(">QQ")
@@ -254,7 +286,7 @@ class TransferHeader(NamedTuple):
 
 
 def decode_message(frames: Frames) -> tuple[TransferHeader, Frames] | None:
-    """The header, and the frames after it; None if this is no message of a transfer."""
+    """Split a message into its header and the remaining frames, or return None if it is invalid."""
     if not frames or len(frames[0]) != _HEADER.size:
         return None
     return TransferHeader(*_HEADER.unpack(frames[0])), frames[1:]
@@ -305,7 +337,7 @@ STATES: Final = StateTable(
 
 
 class TransferClientMachine(PatternMachine[Chunk]):
-    """Fetches one thing at a time. Its user must pass each chunk to ``take``, which grants credit for the next."""
+    """Runs one transfer at a time. The caller must pass each chunk to ``take``, which grants more credit."""
 
     def __init__(self, window: Window | None = None, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
         self._window = setting("window", window, Window())
@@ -314,7 +346,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         check_times(timeout_s=timeout_s)
         check_counts(tries=tries)
         self.state = STATES.first
-        self.refused = 0  # messages that are not the next one
+        self.refused = 0  # Counts invalid and out-of-sequence messages.
         self._timeout_s = timeout_s
         self._tries = self._tries_left = tries
         self._sink = StreamSink(*self._window)
@@ -336,7 +368,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return self._try(now)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[Chunk]]:
-        """The user has everything, or wants no more."""
+        """End the transfer, and tell the server to stop if the transfer is incomplete."""
         if self.state is TransferClientState.FETCHING:
             self._change_state(TransferClientEvent.CANCEL)
             return [SendMessage(SERVER, [TransferHeader(STOP, self._attempt).encode()])]
@@ -369,7 +401,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
             self._deadline = now + self._timeout_s
 
     def backlog_bytes(self, socket: str) -> float:
-        """The window is the bound."""
+        """Do not limit the backlog, because the flow control window already does."""
         return math.inf
 
     def take(self, now: float, chunk: Chunk) -> list[Effect[Chunk]]:
@@ -428,7 +460,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
 
 
 class _Transfer:
-    """What one client fetches; it fetches one thing at a time."""
+    """The server's state for one client's current transfer."""
 
     __slots__ = ("is_requested", "next_chunk", "source", "used_at")
 
@@ -449,7 +481,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         self.dropped = 0  # transfers beyond the limit
         self._idle_s = idle_s
         self._max_transfers = transfers
-        self._transfers: dict[bytes, _Transfer] = {}  # by client; the one used last comes last
+        self._transfers: dict[bytes, _Transfer] = {}  # The keys are clients, least recently used first.
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[ChunkRequest]]:
         message = decode_message(frames[1:])
@@ -491,7 +523,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return transfer is not None and transfer.next_chunk == request
 
     def reply(self, now: float, request: ChunkRequest, chunk: bytes | None) -> list[Effect[ChunkRequest]]:
-        """Send the chunk; None if there is none with this number or a higher one."""
+        """Send the chunk, or end the transfer if ``chunk`` is None."""
         if not self.is_wanted(request):
             return []
         if chunk is None:
@@ -507,7 +539,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return self._end(request, REFUSED, reason.encode(errors="replace")) if self.is_wanted(request) else []
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[ChunkRequest]]:
-        """The client has gone, or takes less than it grants. If it is there, it asks again."""
+        """Drop the transfer of a client that has disconnected or has a full queue. A live client will resume."""
         self._transfers.pop(frames[0], None)
         return []
 

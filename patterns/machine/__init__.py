@@ -1,10 +1,10 @@
-"""What every pattern is made of: a protocol machine, and the drivers that run it on ZeroMQ sockets.
+"""The building blocks of every pattern: a state machine, and the drivers that run it on ZeroMQ sockets.
 
-A pattern's protocol is a ``PatternMachine``. It does no input or output and reads no clock: it is told the time, which
-message has arrived or which deadline has passed, and returns effects. A driver carries them out, in their order.
-``BlockingDriver`` is for programs without an event loop, ``AsyncDriver`` for asyncio; the tests' simulator is a third.
+A pattern's protocol is a ``PatternMachine``, which does no I/O and reads no clock. A driver passes messages, timeouts
+and the current time to the machine, and performs the effects that the machine returns, in order. ``BlockingDriver`` is
+for programs without an event loop, and ``AsyncDriver`` is for asyncio. The tests' simulator is a third driver.
 
-The classes that users hold are ``Handle``s: one on each driver, with a common base class for what both share.
+Users hold a ``Handle``, which wraps a driver. A call that waits for a result is identified by a number, its ticket.
 
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
     settings.py      ``Pulse``, and the checks of users' arguments

@@ -17,14 +17,15 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-IDLE_SAMPLE_INTERVAL_S: Final = 1.0  # while the machine has no deadline, only faults of connections matter
+# While the machine has no deadline, sampling only looks for connection faults, so it can be less frequent.
+IDLE_SAMPLE_INTERVAL_S: Final = 1.0
 
 
 class AsyncDriver(Driver[Item], Generic[Item]):
-    """Runs the machine whenever the event loop runs. It can be made anywhere; ``open`` ties it to the running loop.
+    """Runs the machine on the event loop. Create the driver anywhere: ``open`` binds it to the running loop.
 
-    ZeroMQ's file descriptor reports changes, not states, and any call on a socket can use a change up. So after each
-    call, a send too, the driver asks the socket itself whether there is something to read.
+    ZeroMQ's file descriptor is edge-triggered, and any call on a socket can consume the edge. After each call,
+    including a send, the driver therefore asks the socket itself whether a message is waiting.
     """
 
     def __init__(
@@ -39,11 +40,12 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._descriptors: dict[str, int] = {}
         self._waiting: dict[int, asyncio.Future[Item]] = {}
         self._arrived: asyncio.Queue[DeliverItem[Item] | ReportError] = asyncio.Queue()
-        self.lock = asyncio.Lock()  # for tasks that share a machine which does one thing at a time
+        self.lock = asyncio.Lock()  # Serializes calls to a machine that handles one request at a time.
         self._has_reader = False  # whether ``next`` was ever called
         self._read_soon: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0  # its ``when()``, which uvloop's handle does not have if it is due already
+        # The timer's deadline is stored here, because uvloop's handle has no ``when()`` if it is already due.
+        self._timer_at = 0.0
 
     async def open(self) -> None:
         """Open the sockets, for the first time or again."""
@@ -53,7 +55,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
                 "write `with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner: runner.run(main())`"
             )
         self._loop = asyncio.get_running_loop()
-        left = self._take_arrived()  # if it was open before, perhaps on another loop
+        left = self._take_arrived()  # Items may remain from an earlier ``open``, perhaps on another loop.
         self._arrived = asyncio.Queue()
         self.lock = asyncio.Lock()
         for config in self._configs.values():
@@ -66,7 +68,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._set_timer()
 
     def forget_after_fork(self) -> None:
-        """The event loop and its tasks belong to the parent too."""
+        """Also forget the timer and the waiting tasks, which belong to the parent's event loop."""
         super().forget_after_fork()
         self._abandoned_tickets += [0, *self._waiting]
         self._waiting = {}
@@ -82,7 +84,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
     async def close(self) -> None:
         """Close the sockets.
 
-        Unsent messages have ``SocketConfig.linger_ms`` to leave; the loop keeps running meanwhile.
+        Unsent messages are flushed for up to ``SocketConfig.linger_ms``, without blocking the event loop.
         """
         if not self.is_open:
             self._is_inherited = False
@@ -143,7 +145,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         outcome = await arrived.get()
         if isinstance(outcome, ReportError):
             if not self.is_open or arrived is not self._arrived:
-                arrived.put_nowait(outcome)  # for other tasks that wait
+                arrived.put_nowait(outcome)  # Other waiting tasks must get the error too.
             raise outcome.error
         return outcome.item
 
@@ -156,11 +158,11 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         return [self._arrived.get_nowait() for _ in range(self._arrived.qsize())]
 
     def _from_loop(self, step: Callable[..., None], *arguments: str) -> None:
-        """Every callback of the event loop goes through this: after a bug no call must wait for ever."""
+        """Run an event loop callback. If the callback raises, fail all waiting calls so that none hangs."""
         try:
             step(*arguments)
             self._set_timer()
-        except zmq.ContextTerminated:  # by another thread, which waits until the sockets are closed
+        except zmq.ContextTerminated:  # The terminating thread blocks until these sockets are closed.
             self._close_sockets()
             self._end_context()
             self._fail_all(
@@ -195,22 +197,22 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     def _read_now(self, name: str) -> None:
         if name not in self._read_soon:
-            return  # a send has found out meanwhile that there is nothing to read
+            return  # A send has since found that no message is waiting.
         del self._read_soon[name]
         if self._read_all(name):
             self._read_later(name)
 
     def catch_up(self) -> None:
-        """Receive what has arrived, then do what is due. The timer calls this at the machine's deadline."""
+        """Process waiting messages, then expired deadlines. The timer calls this at the machine's deadline."""
         self._timer = None
         self._process_all()
 
     def _set_timer(self) -> None:
-        """Leaves an earlier timer as it is: one that fires too early costs less than a new one for each message."""
+        """Schedule ``catch_up``. An earlier timer is kept: an early wakeup costs less than a timer per message."""
         deadline = self._machine.next_deadline()
-        if self._is_sampled and deadline is None:
+        if self._has_sampled_socket and deadline is None:
             deadline = self._sampled_at + IDLE_SAMPLE_INTERVAL_S
-        elif self._is_sampled and deadline is not None:
+        elif self._has_sampled_socket and deadline is not None:
             deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
         if deadline is None or self._loop is None or not self._sockets:
             return
@@ -274,7 +276,7 @@ Result = TypeVar("Result")
 
 
 async def until_free(is_busy: Callable[[], bool]) -> None:
-    """Let asyncio close the generator of an ``async for`` loop that was left, which it does some ticks later."""
+    """Yield to the event loop, which needs a few iterations to close the generator of an abandoned ``async for``."""
     for _ in range(3):
         if is_busy():
             await asyncio.sleep(0)

@@ -22,11 +22,15 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
-MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it checks whether another thread wants something
-SHARED_WAIT_S: Final = 0.001  # the same, if one has wanted something in the last ``SHARED_S``
-SHARED_S: Final = 1.0
-CATCH_UP_S: Final = 0.05  # how often ``catch_up`` does its work, so that heartbeats are sent and answered in time
-MAX_READ_AHEAD_BYTES: Final = 4096  # of a message's last frame: reading ahead saves nothing on larger ones
+# A waiting thread checks this often whether another thread needs the sockets.
+MAX_WAIT_S: Final = 0.1
+# After contention for the lock, this shorter interval applies for ``CONTENTION_PERIOD_S``.
+CONTENDED_WAIT_S: Final = 0.001
+CONTENTION_PERIOD_S: Final = 1.0
+# ``catch_up`` runs at most this often, which is enough to send and answer heartbeats in time.
+CATCH_UP_S: Final = 0.05
+# Read-ahead stops at a message whose last frame is larger than this, because it would save no time.
+MAX_READ_AHEAD_BYTES: Final = 4096
 
 
 class _SocketLock:
@@ -35,10 +39,10 @@ class _SocketLock:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._owner = 0  # the thread that is in a ``with`` block
-        self._depth = 0  # of its ``with`` blocks
-        self._waiting: set[int] = set()  # threads
-        self._shared_until = 0.0
-        # For short sections that never give way. These take a sixth of the time of a ``with`` block.
+        self._nesting_depth = 0
+        self._waiting_threads: set[int] = set()
+        self._contended_until = 0.0
+        # Short sections that never call ``give_way`` use these methods, which are six times faster than ``with``.
         self.try_acquire = partial(self._lock.acquire, False)
         self.release: Callable[[], None] = self._lock.release
 
@@ -46,13 +50,13 @@ class _SocketLock:
         if not self.try_acquire():
             self.acquire()
         self._owner = threading.get_ident()
-        self._depth += 1
+        self._nesting_depth += 1
 
     def __exit__(self, *error: object) -> None:
         if self._owner != threading.get_ident():
             return  # Ctrl-C came while another thread held the lock
-        self._depth -= 1
-        if not self._depth:
+        self._nesting_depth -= 1
+        if not self._nesting_depth:
             self._owner = 0
         self.release()
 
@@ -71,15 +75,15 @@ class _SocketLock:
         self.release = release
 
     def acquire(self) -> None:
-        """Ask the thread that holds the lock to give way, and wait for that."""
+        """Ask the thread that holds the lock to release it, and wait for the lock."""
         thread = threading.get_ident()
-        self._waiting.add(thread)
+        self._waiting_threads.add(thread)
         if self._owner:
-            self._shared_until = time.monotonic() + SHARED_S
+            self._contended_until = time.monotonic() + CONTENTION_PERIOD_S
         try:
             self._lock.acquire()
         finally:
-            self._waiting.discard(thread)
+            self._waiting_threads.discard(thread)
 
     @property
     def is_held_by_another_thread(self) -> bool:
@@ -87,17 +91,17 @@ class _SocketLock:
 
     def give_way(self) -> None:
         """Release the lock for a moment if another thread waits for it, unless this is a nested use."""
-        if self._waiting and self._depth == 1:
+        if self._waiting_threads and self._nesting_depth == 1:
             self.__exit__()
-            time.sleep(SHARED_WAIT_S)
+            time.sleep(CONTENDED_WAIT_S)
             self.__enter__()
 
     def longest_wait_s(self, now: float) -> float:
-        return SHARED_WAIT_S if now < self._shared_until else MAX_WAIT_S
+        return CONTENDED_WAIT_S if now < self._contended_until else MAX_WAIT_S
 
 
 class _IdleSockets:
-    """What the drain thread knows of a driver. It has no reference to the driver, which can therefore be collected."""
+    """The drain thread's view of a driver's sockets. It does not keep the driver from being garbage collected."""
 
     def __init__(self, lock: _SocketLock, sockets: dict[str, PatternSocket], more_to_read: dict[str, None]) -> None:
         self._lock = lock
@@ -121,10 +125,10 @@ class _IdleSockets:
 
 
 class BlockingDriver(Driver[Item], Generic[Item]):
-    """Runs the machine only while one of its methods runs; Ctrl-C ends each of them.
+    """Runs the machine on the calling thread, only during a method call. Ctrl-C interrupts every method.
 
-    It opens its sockets at once. Threads that share it take turns; signal handlers may only call ``stop``. In a
-    forked process it opens new sockets at its first use, unless it listens.
+    The constructor opens the sockets. Calls from several threads are serialized, and signal handlers may only call
+    ``stop``. After a fork, the first call opens new sockets, unless one of them is a listening socket.
     """
 
     def __init__(
@@ -149,16 +153,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._wakeup: WakeupDescriptor | None = None
         self._names: dict[Socket, str] = {}
         self._socket_lock = _SocketLock()
-        self.lock = threading.Lock()  # for threads that wait for the same item
-        self._asking: dict[int, None] = {}  # the tickets of calls in progress
+        self.lock = threading.Lock()  # Serializes threads that wait for the same item.
+        self._pending_tickets: dict[int, None] = {}  # the tickets of calls in progress
         self._more_to_read: dict[str, None] = {}  # sockets that may have further messages
-        self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # the last one set, in ms
+        self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
         self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read)
 
     def forget_after_fork(self) -> None:
         """Other threads do not exist in the child, so their calls are abandoned."""
         super().forget_after_fork()
-        self._abandoned_tickets += self._asking
+        self._abandoned_tickets += self._pending_tickets
         if self._socket_lock.is_held_by_another_thread:
             self._abandoned_tickets.append(0)
         if self._wakeup is not None:
@@ -173,7 +177,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return self._idle_sockets.close
 
     def turn(self) -> _SocketLock:
-        """For a ``with`` block, during which no other thread uses this."""
+        """Return the lock that gives a ``with`` block exclusive use of the driver."""
         self._check_open()
         return self._socket_lock
 
@@ -195,7 +199,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         deadline = self._machine.next_deadline()
         if deadline is None:
             deadline = math.inf
-        elif self._is_sampled:
+        elif self._has_sampled_socket:
             deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
         has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
         if has_work or any(self._sockets[name].is_readable() for name in self._names.values()):
@@ -231,7 +235,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._check_open()
             ticket = self._new_ticket()
             try:
-                self._asking[ticket] = None
+                self._pending_tickets[ticket] = None
                 self.perform(begin(self._now(), ticket, *arguments, **keywords))
                 while ticket not in self._outcomes:
                     if self._is_closing:
@@ -242,7 +246,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     self.perform(self._machine.cancel(self._now(), ticket))
                 raise
             finally:
-                self._asking.pop(ticket, None)
+                self._pending_tickets.pop(ticket, None)
             return _item_of(self._outcomes.pop(ticket))
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
@@ -254,7 +258,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
         if is_current and self._sockets and not self._is_stopped and lock.try_acquire():
             try:
-                if self._arrived:  # the fast path: most items of a flow have been read ahead
+                if self._arrived:  # This is the fast path: under load, most items have been read ahead.
                     return self._take_next(take)
             finally:
                 lock.release()
@@ -263,7 +267,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         with lock:
             if self._arrived:
                 self.catch_up()
-            elif timeout_s is not None and self._now() >= until:  # the user polls
+            elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
                 self._process_all()
             while not self._is_stopped:
                 if self._arrived:
@@ -293,7 +297,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return outcome.item
 
     def expect(self) -> Item | None:
-        """As ``next``, for a part of a whole: raises ``UsageError`` if another thread closes this meanwhile."""
+        """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
         item = self.next()
         if item is None and self._is_closing:
             raise UsageError(CLOSED)
@@ -304,7 +308,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._arrived.clear()
 
     def run(self, for_s: float | None = None) -> None:
-        """Run the machine for so many seconds, or until ``stop`` is called. Raises the errors that it reports."""
+        """Run the machine for ``for_s`` seconds, or until ``stop`` is called. Raises the machine's errors."""
         self._check_open()
         until = self.end_of(for_s)
         with self._socket_lock:
@@ -320,7 +324,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._socket_lock.give_way()
 
     def catch_up(self) -> None:
-        """Receive what has arrived and do what is due, without waiting. Most of many calls in a row do nothing."""
+        """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
         if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
             with self.turn():
                 self._process_all()
@@ -331,11 +335,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             super().receive_all()
 
     def stop(self) -> None:
-        """End ``run`` and ``next`` within ``MAX_WAIT_S``, and each later call of them at once."""
+        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. Later calls return immediately."""
         self._is_stopped = True
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
-        """End what another thread does here, carry out the farewell's effects, and close the sockets.
+        """Interrupt other threads' calls, perform the effects of ``farewell``, and close the sockets.
 
         This waits up to ``SocketConfig.linger_ms`` for unsent messages.
         """
@@ -355,7 +359,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         drain_thread.remove(self._idle_sockets.drain)
 
     def end_of(self, wait_s: object) -> float:
-        """When a wait is over that begins now. Raises ``UsageError``."""
+        """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
         if wait_s is None:
             return math.inf
         if not isinstance(wait_s, int | float) or math.isnan(wait_s):
@@ -386,7 +390,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         super()._process_all()
 
     def _wait_in_socket(self, wait_ms: int) -> None:
-        """Receiving with a timeout takes one or two system calls, where polling takes six."""
+        """Block in ``recv`` on the only socket, which takes one or two system calls where polling takes six."""
         ((socket, name),) = self._names.items()
         if self._receive_timeout != (socket, wait_ms):
             socket.setsockopt(zmq.RCVTIMEO, wait_ms)
@@ -401,14 +405,14 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             message = self._receive(source, NOBLOCK)
 
     def _poll(self, wait_ms: int) -> None:
-        """Receive one message of each socket, so that the call that waits for it continues before more are read."""
+        """Receive one message per socket, so that a waiting call can return before more are read."""
         if self._more_to_read:
             for unfinished in list(self._more_to_read):
                 if not self._read_all(unfinished):
                     self._more_to_read.pop(unfinished, None)
             return
         for socket, _ in self._poller.poll(wait_ms):
-            name = self._names.get(socket)  # None if the previous message made the machine reopen it
+            name = self._names.get(socket)  # The previous message may have caused this socket to be replaced.
             if name is not None and self._read_one(name):
                 self._more_to_read[name] = None
 

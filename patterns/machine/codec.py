@@ -1,4 +1,4 @@
-"""What users send and receive, and the frames that carry it: buffers as they are, or values with ``codec=``."""
+"""Converts between frames and the user's messages, which are buffers or, with ``codec=``, serialized values."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ from zmesh.patterns.machine.protocol import Frames
 
 logger = logging.getLogger("zmesh.patterns")
 
-Body = Any  # of a message, as the user sees it: a list of frames, or with a codec one value
+Body = Any  # The user sees a message as a list of frames or, with a codec, as one value.
 
 LOG_AGAIN_S: Final = 60.0  # a publisher with another codec must not fill the log
-PLAIN_DTYPE_KINDS: Final = "biufcmMSU"  # arrays that their dtype's name, their shape and their bytes describe in full
+# Arrays of these kinds are fully described by their dtype's name, their shape and their bytes.
+PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
 
 @exported_from("zmesh.patterns")
@@ -31,13 +32,15 @@ PLAIN_DTYPE_KINDS: Final = "biufcmMSU"  # arrays that their dtype's name, their 
 class Json:
     """A ``codec`` for typed values as JSON: ``codec=Json(Order)``."""
 
-    kind: object = Any  # the type of the values that this side receives
+    kind: object = Any
+    """The type that received values are validated against."""
 
 
 class FrameCodec:
-    """The default: the user gives buffers, and gets lists of ``bytes``."""
+    """The default codec, which sends buffers and receives lists of ``bytes``."""
 
-    has_values = False  # whether a message is one value; if so, ``decode`` accepts a memoryview as the last frame
+    # If true, a message is one value, and ``decode`` accepts a memoryview as the last frame.
+    has_values = False
 
     def __init__(self, max_frame_bytes: int) -> None:
         if not isinstance(max_frame_bytes, int):
@@ -72,7 +75,7 @@ class FrameCodec:
         return self.encode(body)
 
     def decode(self, frames: Frames) -> Body:
-        """What the user gets. Raises ``PeerError`` if the frames are not what the codec expects."""
+        """Convert frames to the user's message. Raises ``PeerError`` if the frames are invalid for this codec."""
         return frames
 
     def decode_published(self, topic: bytes, frames: Frames) -> list[Any]:
@@ -87,7 +90,7 @@ class FrameCodec:
             return []
 
     def encode_frame(self, value: Any) -> bytes:
-        """For patterns that have room for a single frame, and keep it. Raises ``UsageError``."""
+        """Encode a value as one frame that shares no memory with the value. Raises ``UsageError``."""
         return bytes(as_frame(value, self.limit_bytes, copy=True))
 
     def decode_frame(self, frame: bytes) -> Any:
@@ -104,7 +107,7 @@ class ValueCodec(FrameCodec):
     has_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
-        from zmesh.functions import encoding  # programs that send only bytes start faster without it
+        from zmesh.functions import encoding  # The lazy import speeds up programs that send only bytes.
 
         super().__init__(max_frame_bytes)
         self._encoding = encoding
@@ -154,7 +157,7 @@ class ValueCodec(FrameCodec):
             raise PeerError(f"the message is not {wanted}: {error}{advice}") from None
 
     def _validate_array(self, array: Any) -> Any:
-        """The array as the expected type. An empty one of the same dtype shows whether that needs a conversion."""
+        """Convert the array to the expected type. An empty slice is tried first, to avoid a needless copy."""
         if self._kind is Any:
             return array
         if array.ndim and (get_origin(self._kind) or self._kind) is type(array):
@@ -174,7 +177,7 @@ def _array_of(header: bytes, data: bytes) -> Any:
     """A read-only view of ``data``. Raises ``PeerError``."""
     try:
         described = json.loads(header)
-        numpy = importlib.import_module("numpy")  # the receiver has it only if its program uses arrays
+        numpy = importlib.import_module("numpy")  # numpy is an optional dependency.
 
         dtype = numpy.dtype(described["dtype"])
         if dtype.kind not in PLAIN_DTYPE_KINDS:

@@ -1,4 +1,4 @@
-"""What both drivers share: they own the sockets, pass messages to the machine and carry out its effects."""
+"""The base class of both drivers, which owns the sockets, passes messages to the machine and performs its effects."""
 
 from __future__ import annotations
 
@@ -39,22 +39,25 @@ logger = logging.getLogger("zmesh.patterns")
 P = ParamSpec("P")
 
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
-MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
-MAX_RECEIVE_ALL_S: Final = 1.0  # enough for a full backlog of small messages
-LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
+# After this many messages from one socket, the driver serves other sockets and deadlines.
+MESSAGES_PER_BATCH: Final = 1000
+MAX_RECEIVE_ALL_S: Final = 1.0  # This is long enough to read a full backlog of small messages.
+LOG_AGAIN_S: Final = 60.0  # Warnings are rate-limited, so that a peer cannot flood the log.
 RECENT_S: Final = 60.0  # an older event is unlikely to be the cause of a timeout
-SAMPLE_INTERVAL_S: Final = 0.2  # between two checks for messages in transit, and for faults of connections
-MIN_SAMPLE_INTERVAL_S: Final = 0.05  # a deadline causes a check of its own, unless the last one is more recent
+# The driver checks this often for messages in transit and for connection faults.
+SAMPLE_INTERVAL_S: Final = 0.2
+# An expired deadline triggers an extra check, unless the previous check is more recent than this.
+MIN_SAMPLE_INTERVAL_S: Final = 0.05
 CLOSED: Final = "this client or server was closed while the call was in progress"
 
 
 class Driver(ABC, Generic[Item]):
-    """Runs a machine on open sockets. ``context`` is the user's and stays open; with None the driver makes its own.
+    """Runs a machine on ZeroMQ sockets.
 
-    ``owner`` is what the user calls it. Messages use that name.
+    ``owner`` is the public class name for error messages. A given ``context`` is never terminated by the driver.
 
-    All messages that have arrived are received before a deadline is judged. So a process that was suspended does not
-    take peers for dead whose heartbeats wait in its sockets.
+    Waiting messages are always received before deadlines are checked. A process that resumes after a suspension
+    therefore reads its peers' queued heartbeats before it could declare the peers dead.
     """
 
     def __init__(
@@ -72,16 +75,17 @@ class Driver(ABC, Generic[Item]):
         self._owner = owner
         self._context: Context | None = None
         self._all_sockets = {name: PatternSocket(name, config, machine, owner) for name, config in configs.items()}
-        self._sockets: dict[str, PatternSocket] = {}  # the open ones
-        self._is_sampled = False  # whether any of them is
+        self._sockets: dict[str, PatternSocket] = {}  # Only open sockets are listed.
+        self._has_sampled_socket = False
         self._sampled_at = 0.0
-        self._too_long = 0  # messages with a frame beyond that, since the log's last line about them
-        self._last_too_long: tuple[float, str] | None = None  # when one was dropped, and why, for the next timeout
+        self._unlogged_oversized = 0
+        # The next timeout error mentions the last oversized message. This holds its time and its error text.
+        self._last_too_long: tuple[float, str] | None = None
         self._log_at = -math.inf
         self._log_overflow_at = -math.inf
         self._last_ticket = 0
-        self._is_inherited = False  # whether it was open in the parent of this process, and is not open here yet
-        self._abandoned_tickets: list[int] = []  # of calls that were in progress in the parent
+        self._is_inherited = False  # True after a fork, until the child opens its own sockets.
+        self._abandoned_tickets: list[int] = []  # These calls were in progress at the fork.
 
     @abstractmethod
     def _check_open(self) -> None:
@@ -89,7 +93,7 @@ class Driver(ABC, Generic[Item]):
 
     @abstractmethod
     def _now(self) -> float:
-        """The time by the clock of the machine's deadlines."""
+        """Return the current time, on the clock that the machine's deadlines use."""
 
     @abstractmethod
     def _watch(self, name: str, socket: Socket) -> None:
@@ -101,7 +105,7 @@ class Driver(ABC, Generic[Item]):
 
     @abstractmethod
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
-        """Give this to the call that waits for it."""
+        """Pass an item or an error to the call that waits for it."""
 
     @property
     def is_open(self) -> bool:
@@ -118,7 +122,8 @@ class Driver(ABC, Generic[Item]):
         if name not in self._configs:
             raise UsageError(f"unknown socket {name!r}: the sockets are {', '.join(map(repr, self._configs))}")
         listens = self.sockets[name].getsockopt_string(zmq.LAST_ENDPOINT)
-        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(listens))  # IPv4, as a socket for both families writes it
+        # A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
+        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(listens))
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
@@ -128,7 +133,7 @@ class Driver(ABC, Generic[Item]):
         self.perform(step(self._now(), *arguments, **keywords))
 
     def perform(self, effects: Iterable[Effect[Item]]) -> None:
-        """Carry out effects in their order, then those with which the machine answers what could not be sent."""
+        """Perform effects in order. Failed sends are reported to the machine, which may return further effects."""
         while True:
             more: list[Effect[Item]] = []
             for effect in effects:
@@ -158,7 +163,7 @@ class Driver(ABC, Generic[Item]):
 
     @contextmanager
     def handling(self, item: Item) -> Iterator[None]:
-        """Tell the machine if the block, in which the user's handler works on this item, does not end well."""
+        """Wrap a call of the user's handler. If the block raises, tell the machine to abandon the item."""
         try:
             yield
         except BaseException:
@@ -182,7 +187,7 @@ class Driver(ABC, Generic[Item]):
 
     @property
     def _can_reopen(self) -> bool:
-        """Whether this process can open the sockets that it has inherited: the parent keeps those that listen."""
+        """Whether a forked child can reopen the sockets. Listening endpoints remain with the parent."""
         return self._is_inherited and not any(config.bind for config in self._configs.values())
 
     def _not_open(self, advice: str) -> UsageError:
@@ -217,16 +222,16 @@ class Driver(ABC, Generic[Item]):
             raise
         self._is_inherited = False
         self._sampled_at = self._now()
-        while self._abandoned_tickets:  # the effects would be for the parent's connections
+        while self._abandoned_tickets:  # The effects are discarded, because they concern the parent's connections.
             self._machine.cancel(self._now(), self._abandoned_tickets.pop())
         self.perform(self._machine.start(self._now()))
 
     def _socket_closer(self) -> Callable[[], None]:
-        """Closes the sockets if the user never does. It must not refer to the driver."""
+        """Return a finalizer that closes the sockets. The finalizer must not reference the driver."""
         return partial(close_sockets, self._sockets)
 
     def _check_reachable(self) -> None:
-        """With a context of its own, nobody can be there."""
+        """Reject inproc endpoints, which are unreachable when the driver creates a private context."""
         for config in self._configs.values():
             for endpoint in endpoints_of(config.connect):
                 if endpoint.startswith("inproc:"):
@@ -240,7 +245,7 @@ class Driver(ABC, Generic[Item]):
         opened = self._all_sockets[name]
         opened.open(self._context)
         self._sockets[name] = opened
-        self._is_sampled |= opened.is_sampled
+        self._has_sampled_socket |= opened.is_sampled
         if opened.can_receive:
             self._watch(name, opened.socket)
 
@@ -255,7 +260,7 @@ class Driver(ABC, Generic[Item]):
             self._close_socket(name, None)
 
     def _end_context(self) -> None:
-        """Blocks until unsent messages have left, or until the sockets' ``linger_ms`` are over."""
+        """Release the context. Terminating a private context blocks for up to ``linger_ms`` to flush messages."""
         context = self._context
         self._context = None
         self._finalizer.detach()
@@ -273,7 +278,7 @@ class Driver(ABC, Generic[Item]):
         return True
 
     def _read_all(self, name: str) -> bool:
-        """Receive what has arrived on a socket; whether there may be more."""
+        """Receive one batch of messages from a socket. Returns whether more may be waiting."""
         source = self._sockets.get(name)
         if source is None or not source.can_receive:
             return False
@@ -283,12 +288,12 @@ class Driver(ABC, Generic[Item]):
         return True
 
     def _read_one(self, name: str) -> bool:
-        """Receive a message; False if there is none. Polling the socket first would cost a system call a message."""
+        """Receive one message, or return False. Polling first would cost an extra system call per message."""
         source = self._sockets.get(name)
         return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
 
     def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
-        """Pass the next message to the machine, and return it. It is empty if it was dropped, None if there is none."""
+        """Pass the next message to the machine and return it: empty if it was dropped, None if none is waiting."""
         try:
             message = source.receive(flags)
         except zmq.Again:
@@ -310,7 +315,7 @@ class Driver(ABC, Generic[Item]):
         return message
 
     def _process_all(self) -> None:
-        """Receive what has arrived, tell the machine what is still arriving, and only then let it judge a deadline."""
+        """Receive waiting messages, report messages in transit, and only then handle expired deadlines."""
         for name in list(self._sockets):
             self._read_all(name)
         now = self._now()
@@ -331,7 +336,7 @@ class Driver(ABC, Generic[Item]):
                 self._machine.progress(now, progress)
 
     def _add_faults(self, error: NetworkError) -> None:
-        """Machines know that no answer came. Only the sockets' monitors know why."""
+        """Add the likely cause to a ``RequestTimeout``: connection faults, or a recently dropped message."""
         if not isinstance(error, RequestTimeout):
             return
         faults = dict.fromkeys(fault for each in self._sockets.values() for fault in each.faults())
@@ -358,14 +363,14 @@ class Driver(ABC, Generic[Item]):
         self.perform(self._machine.overflowed(now, name))
 
     def _report_too_long(self, name: str, error: MessageTooLarge) -> None:
-        self._too_long += 1
+        self._unlogged_oversized += 1
         now = self._now()
         self._last_too_long = (now, str(error))
         if now < self._log_at:
             return
-        dropped = "a message was" if self._too_long == 1 else f"{self._too_long} messages were"
+        dropped = "a message was" if self._unlogged_oversized == 1 else f"{self._unlogged_oversized} messages were"
         logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
-        self._too_long = 0
+        self._unlogged_oversized = 0
         self._log_at = now + LOG_AGAIN_S
 
     def _new_ticket(self) -> int:
@@ -373,9 +378,8 @@ class Driver(ABC, Generic[Item]):
         return self._last_ticket
 
 
-# When a ZeroMQ context is collected as garbage, it waits for its open sockets for ever, and Ctrl-C does not end that.
-# So ``weakref.finalize`` keeps both alive until the driver itself is collected, and closes them in the right order
-# then.
+# Garbage collection of a ZeroMQ context with open sockets blocks forever, and ignores Ctrl-C. ``weakref.finalize``
+# therefore keeps the sockets and the context alive until the driver is collected, and then closes them in order.
 
 
 def close_sockets(sockets: dict[str, PatternSocket]) -> None:
@@ -396,7 +400,8 @@ def _forget_after_fork() -> None:
     _open_drivers.clear()
 
 
-_inherited: list[object] = []  # the parent's sockets: if they were collected, pyzmq would warn that they are open
+# A forked child keeps the parent's sockets alive here, or pyzmq would warn about unclosed sockets.
+_inherited: list[object] = []
 _open_drivers: weakref.WeakSet[Driver[Any]] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_after_fork)

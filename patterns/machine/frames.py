@@ -36,7 +36,7 @@ def is_buffer(given: Any) -> bool:
         memoryview(given).release()
     except TypeError:
         return False
-    except ValueError:  # an array of datetimes
+    except ValueError:  # A datetime array is a buffer, although memoryview rejects it.
         return True
     return True
 
@@ -78,7 +78,7 @@ def _view_of_array(array: Any) -> memoryview:
 
 
 def _is_read_only(given: Any) -> bool:
-    """Whether the memory itself is: a read-only view may show a buffer that its owner changes."""
+    """Whether the underlying memory is immutable. A read-only view of a writable buffer does not count."""
     while given is not None and not isinstance(given, bytes | zmq.Frame):
         if isinstance(given, memoryview):
             given = given.obj
@@ -96,11 +96,11 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
     )
 
 
-# The methods that ``zmq.Socket`` wraps. The wrappers take two thirds of the time and add nothing that is needed here.
+# The functions below bypass the Python wrappers of ``zmq.Socket``, which take two thirds of the time of a call.
 
 
 def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
-    """Sends a whole message without waiting, or raises ``ZMQError`` for its first frame."""
+    """Return a function that sends a multipart message without blocking, or raises ``ZMQError`` on the first frame."""
     send: Callable[..., object] = super(zmq.Socket, socket).send
 
     def send_message(frames: Frames) -> None:
@@ -115,10 +115,10 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
 def receiver_of(
     socket: zmq.Socket[bytes], longest_frame: float, gives_views: bool = False
 ) -> Callable[[int], list[bytes]]:
-    """Receives a whole message. The flags matter for its first frame; the others have arrived with it.
+    """Return a function that takes ``recv`` flags and receives a multipart message.
 
-    Raises ``MessageTooLarge`` for one with too long a frame, which is gone then. With ``gives_views``, a large frame
-    at the end of a multipart message is a read-only view of ZeroMQ's memory.
+    The function drops a message with an oversized frame, and raises ``MessageTooLarge``. With ``gives_views``, a large
+    last frame of a multipart message is a read-only view of ZeroMQ's memory.
     """
     receive = super(zmq.Socket, socket).recv
 

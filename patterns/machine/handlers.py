@@ -20,9 +20,10 @@ from zmesh.patterns.machine.protocol import Frames
 
 logger = logging.getLogger("zmesh.patterns")
 
-ACCEPTS_ERRORS: Final = b"zmesh1:"  # begins a frame of the return address of a client that understands an ErrorReply
+# A client that understands ``ErrorReply`` starts a frame of its return address with this prefix.
+ACCEPTS_ERRORS: Final = b"zmesh1:"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
-MAX_ERROR_BYTES: Final = 4096  # of an exception's text, as in the mesh
+MAX_ERROR_BYTES: Final = 4096  # An exception's text is truncated to this size, as in the mesh.
 # Nothing cancels a blocking ``serve``, so a ``CancelledError`` comes from an event loop that the handler has run.
 BLOCKING_FAILURES: Final = (Exception, asyncio.CancelledError)
 
@@ -54,14 +55,14 @@ def error_in(body: Frames) -> HandlerFailed | None:
 
 
 def is_failure(error: BaseException) -> bool:
-    """Whether it fails one request. Ctrl-C, ``sys.exit`` and the cancellation of ``serve`` end ``serve`` instead."""
+    """Whether the error fails only one request. Ctrl-C, ``sys.exit`` and cancellation end ``serve`` instead."""
     if isinstance(error, asyncio.CancelledError):
-        return not is_cancelled()  # the handler has awaited something that somebody else has cancelled
+        return not is_cancelled()  # The handler may have awaited another task that was cancelled.
     return isinstance(error, Exception)
 
 
 def check_blocking(handle: object, result: object) -> None:
-    """Raise ``UsageError`` for a handler that a blocking ``serve`` cannot run, whatever the request."""
+    """Raise ``UsageError`` if the handler returned a coroutine, which a blocking ``serve`` cannot run."""
     if inspect.iscoroutine(result):
         result.close()
         raise UsageError(

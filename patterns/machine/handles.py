@@ -13,7 +13,7 @@ from zmesh.patterns.machine.sockets import Context, SocketConfigs
 
 
 class Handle(ABC, Generic[Item]):
-    """The base of what a pattern's blocking class and its asyncio class have in common."""
+    """The common base of a pattern's blocking class and its asyncio class."""
 
     _driver: Driver[Item]
 
@@ -45,7 +45,7 @@ class StoppableHandle(BlockingHandle[Item]):
     """A blocking pattern object with a long-running method, which ``stop`` ends."""
 
     def stop(self) -> None:
-        """End the method that waits or serves, after the request at hand; from a signal handler or another thread."""
+        """Make the waiting or serving method return after the current request. Safe in threads and signal handlers."""
         self._driver.stop()
 
 
@@ -69,12 +69,12 @@ class BlockingService(PollableHandle[Item]):
     """A service that runs while its ``run`` method does. The asyncio version runs during its ``async with`` block."""
 
     def run(self, for_s: float | None = None) -> None:
-        """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed. With 0, do not wait."""
+        """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed. With 0, do not wait."""
         self._driver.run(for_s)
 
 
 class AsyncHandle(Handle[Item]):
-    """``async with`` opens it, on the event loop that it then belongs to, and closes it."""
+    """The base class of asyncio pattern objects. ``async with`` opens the object on the running loop, and closes it."""
 
     _driver: AsyncDriver[Item]
 
@@ -90,18 +90,18 @@ class AsyncHandle(Handle[Item]):
 
 
 class Listener(Handle[Item]):
-    """Has one socket that listens."""
+    """A pattern object with one listening socket."""
 
     _listening_socket: ClassVar[str]
 
     def endpoint(self) -> str:
-        """Where it listens, with the port that was chosen for ``tcp://...:*``."""
+        """Return the listening address, including the port that was chosen for ``tcp://...:*``."""
         return self._driver.endpoint(self._listening_socket)
 
 
 class NamedListener(Handle[None]):
-    """Has several sockets that listen."""
+    """A pattern object with several listening sockets."""
 
     def endpoint(self, name: str) -> str:
-        """Where its socket ``name`` listens, with the port that was chosen for ``tcp://...:*``."""
+        """Return the address of the socket ``name``, including the port that was chosen for ``tcp://...:*``."""
         return self._driver.endpoint(name)

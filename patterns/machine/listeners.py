@@ -1,4 +1,4 @@
-"""What libzmq does not do for a socket that listens: respect an ipc address in use, and drop a client's connections."""
+"""Two features that libzmq's listening sockets lack: detecting an ipc address in use, and disconnecting a client."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from zmesh.base.process.portability import open_descriptors, socket_at
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"
-LOCK_WAIT_S: Final = 1.0  # another program may lock the directory for good
+LOCK_WAIT_S: Final = 1.0  # The wait is bounded, because another program may never unlock the directory.
 LOCK_POLL_S: Final = 0.005
-MAX_OWN_FILES: Final = 1000  # socket files that are remembered
+MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 
 
 # -- ipc addresses -----------------------------------------------------------------------------------------------------
@@ -34,7 +34,7 @@ _lock = threading.Lock()
 
 @contextlib.contextmanager
 def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
-    """For a ``with`` block that binds. Raises ``AddressInUse`` and ``ConfigurationError``.
+    """Guard a ``with`` block that binds ``endpoint``. Raises ``AddressInUse`` and ``ConfigurationError``.
 
     libzmq deletes whatever is at the path of an ipc endpoint. That is right only for the socket file of a server that
     has gone, and for an empty placeholder such as ``tempfile`` creates.
@@ -59,7 +59,7 @@ def _identity(status: os.stat_result) -> tuple[int, int, int]:
 
 @contextlib.contextmanager
 def _directory_lock(directory: str) -> Iterator[None]:
-    """Lets only one of two servers that start together find the path free. Without the lock, the check still runs."""
+    """Lock a directory, so that two servers cannot both find a path free. If locking fails, continue unlocked."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(ImportError, OSError):
             import fcntl
@@ -78,7 +78,7 @@ def _directory_lock(directory: str) -> Iterator[None]:
 
 
 def _unlock(descriptor: int) -> None:
-    """Closing is not enough if another thread has forked meanwhile."""
+    """Unlock explicitly, because a forked child's copy of the descriptor would keep the lock after a close."""
     import fcntl
 
     with contextlib.suppress(OSError):
@@ -89,7 +89,7 @@ def _has_listener(endpoint: str, path: str) -> bool:
     try:
         status = os.stat(path)
     except OSError:
-        return False  # if it is not for lack of a file, the bind fails with the reason
+        return False  # Either the file is missing, or the bind will report the error.
     if not stat.S_ISSOCK(status.st_mode):
         if status.st_size or not stat.S_ISREG(status.st_mode):
             raise ConfigurationError(
@@ -108,7 +108,7 @@ def _has_listener(endpoint: str, path: str) -> bool:
         except (ConnectionRefusedError, FileNotFoundError):
             return False
         except OSError:
-            return True  # its backlog is full, or it belongs to another user
+            return True  # The listener's backlog is full, or the socket belongs to another user.
     return True
 
 
@@ -160,7 +160,7 @@ def _host(address: str) -> str:
 
 
 def _duplicate(descriptor: int) -> socket.socket:
-    """Raises ``OSError`` for what is no socket. Closing a duplicate of a file would release its POSIX locks."""
+    """Duplicate a socket. Other files raise ``OSError``, because closing a duplicate releases their POSIX locks."""
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("not a socket")
     duplicate = os.dup(descriptor)
@@ -172,8 +172,8 @@ def _duplicate(descriptor: int) -> socket.socket:
 
 
 def _forget_after_fork() -> None:
-    """The parent's sockets look closed here, and still listen there."""
-    global _lock  # another thread may have held it
+    """Forget the parent's sockets, which appear closed in the child although they still listen in the parent."""
+    global _lock  # Another thread may have held the lock during the fork.
     _lock = threading.Lock()
     _own_files.clear()
     _authenticating.clear()

@@ -24,10 +24,10 @@ class SendMessage(Struct, frozen=True):
 
 
 class ReopenSocket(NamedTuple):
-    """Close the socket and open it again. This drops what is on its way to it, and what is queued in it.
+    """Close the socket and open it again, which drops queued messages and messages in transit.
 
-    With ``lingers``, what is queued still has ``SocketConfig.linger_ms`` to leave. With ``unless_connected``, a socket
-    whose connection is established stays open.
+    With ``lingers``, outgoing messages are flushed for up to ``SocketConfig.linger_ms``. With ``unless_connected``, a
+    socket with an established connection stays open.
     """
 
     socket: str
@@ -36,14 +36,14 @@ class ReopenSocket(NamedTuple):
 
 
 class DeliverItem(Struct, Generic[Item], frozen=True):
-    """Give this to the user: as the result of the call with this ticket, or with ticket 0 as something that arrived."""
+    """Return ``item`` from the call with this ticket. With ticket 0, queue the item for the driver's ``next``."""
 
     item: Item
     ticket: int = 0
 
 
 class ReportError(NamedTuple):
-    """Raise this in the call with this ticket, or with ticket 0 in the next call that waits for an item."""
+    """Raise ``error`` in the call with this ticket. With ticket 0, raise it from the driver's ``next``."""
 
     error: NetworkError
     ticket: int = 0
@@ -53,7 +53,7 @@ Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
 
 
 class Progress(NamedTuple):
-    """A large message is in transit on a socket: so many of its bytes have moved since the last report."""
+    """Reports how many bytes of a large message in transit have moved since the last report."""
 
     socket: str
     received_bytes: int
@@ -61,32 +61,36 @@ class Progress(NamedTuple):
     peer: bytes = b""  # on a ROUTER, the routing id
 
 
-BACKLOG_BYTES: Final = 32 * 1024 * 1024  # per socket, of what arrives between two calls of a blocking driver
+# Each socket of a blocking driver buffers at most this much between two calls.
+BACKLOG_BYTES: Final = 32 * 1024 * 1024
 
 
 class PatternMachine(Generic[Item]):
-    """The protocol of one side of a pattern. A subclass overrides what it needs; the rest does nothing.
+    """The protocol of one side of a pattern. Subclasses override the event methods, which do nothing by default.
 
-    Machines know their sockets by the names that the pattern's ``SocketConfig``s have. The order of effects counts.
+    A machine refers to its sockets by their names in ``SocketConfigs``. Effects are performed in order.
     """
 
-    refused = 0  # messages that were of no use. A peer that sends only such messages has the wrong protocol.
-    read_ahead = 1  # how many small messages a blocking driver may pass to ``receive`` before the user takes an item
-    skips_messages = False  # whether the user wants only the newest messages, so that an overflow needs no warning
+    # This counts invalid or unexpected messages. A peer that sends nothing else uses the wrong protocol.
+    refused = 0
+    # A blocking driver may pass this many small messages to ``receive`` before the user takes an item.
+    read_ahead = 1
+    # If true, the user wants only the newest messages, so an overflow is not logged.
+    skips_messages = False
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
-        """The sockets are open."""
+        """Start the protocol. The driver calls this after it has opened the sockets."""
         return ()
 
     def receive(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
-        """A message has arrived. It may come from anybody, so this must not raise, whatever the frames are."""
+        """Handle a message. The frames are untrusted, and must never cause an exception."""
         return ()
 
     def progress(self, now: float, progress: Progress) -> None:
-        """The link is slow, but it works. Postpone the deadlines that wait for this message, or for one behind it."""
+        """Postpone the deadlines that depend on a large message, which is still in transit on a slow link."""
 
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
-        """For a ROUTER that needs ``progress``: its peers by routing id, and whether it needs that for them now."""
+        """Map a ROUTER's peers to whether each needs ``progress`` reports now. None disables per-peer metering."""
         return None
 
     def has_unread(self) -> bool:
@@ -94,7 +98,7 @@ class PatternMachine(Generic[Item]):
         return False
 
     def backlog_bytes(self, socket: str) -> float:
-        """How much may wait for ``receive`` while the user of a blocking driver is busy elsewhere."""
+        """Return how many bytes a blocking driver may buffer for this socket between two calls."""
         return BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
@@ -106,15 +110,15 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
-        """Nobody waits for the result of this call any more. Ticket 0 is whoever takes what arrives."""
+        """Handle the cancellation of a call. Ticket 0 stands for the caller of the driver's ``next``."""
         return ()
 
     def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:
-        """The user has taken this item and does not finish it: his handler has failed, or was cancelled."""
+        """Handle a delivered item that will never be finished, because its handler failed or was cancelled."""
         return ()
 
     def handle_timeout(self, now: float) -> Iterable[Effect[Item]]:
-        """Do what is due. All messages that had arrived by ``now`` have been received before."""
+        """Handle expired deadlines. The driver has already passed on the messages that arrived before ``now``."""
         return ()
 
     def next_deadline(self) -> float | None:
@@ -127,9 +131,9 @@ Event = TypeVar("Event", bound=enum.Enum)
 
 
 class StateTable(Generic[State, Event]):
-    """A machine's states: rows of a state, an event and the next state. An event that is in no row cannot happen.
+    """A transition table with rows of (state, event, next state). Any other transition is a bug.
 
-    The machine goes by it, and ``tests/patterns/test_pages.py`` compares it with the diagram in the documentation.
+    ``tests/patterns/test_pages.py`` compares each table with its diagram in the documentation.
     """
 
     def __init__(self, first: State, rows: Iterable[tuple[State, Event, State]]) -> None:

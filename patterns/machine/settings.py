@@ -17,8 +17,10 @@ from zmesh.errors import ConfigurationError, UsageError
 class Pulse:
     """The heartbeat interval, and the timeout after which a silent peer is dead. Give both sides the same values."""
 
-    heartbeat_s: float = 1.0  # between two heartbeats
-    silence_s: float = 3.0  # a peer that was silent for so long is taken for dead
+    heartbeat_s: float = 1.0
+    """The interval between two heartbeats, in seconds."""
+    silence_s: float = 3.0
+    """A peer is considered dead after this many seconds without a message."""
 
     def __post_init__(self) -> None:
         check_times(heartbeat_s=self.heartbeat_s, silence_s=self.silence_s)
@@ -29,7 +31,7 @@ class Pulse:
 
 
 def check_times(**given: float) -> None:
-    """Raise ``ConfigurationError`` unless each is a number above 0; infinity is one."""
+    """Raise ``ConfigurationError`` unless each argument is a positive number. Infinity is allowed."""
     for name, value in given.items():
         if not _is_above_zero(value, int | float):
             raise ConfigurationError(f"{name}={value!r} must be a number above 0")
@@ -43,19 +45,19 @@ def check_counts(**given: int) -> None:
 
 
 def is_number(value: object, below: float) -> bool:
-    """Whether it is a whole number from 0 on that is below the limit."""
+    """Whether ``value`` is an integer with ``0 <= value < below``."""
     return isinstance(value, int) and 0 <= value < below
 
 
 def _is_above_zero(value: object, kind: type | UnionType) -> bool:
-    return isinstance(value, kind) and value > 0  # type: ignore[operator]  # a number; NaN is not above anything
+    return isinstance(value, kind) and value > 0  # type: ignore[operator]  # ``kind`` is always numeric.
 
 
 Setting = TypeVar("Setting")
 
 
 def setting(name: str, given: Setting | None, default: Setting) -> Setting:
-    """What the user has given, or the default. Raises ``ConfigurationError`` for another kind of thing."""
+    """Return ``given``, or ``default`` for None. Raises ``ConfigurationError`` if the type is wrong."""
     if given is None:
         return default
     if not isinstance(given, type(default)):
@@ -64,7 +66,7 @@ def setting(name: str, given: Setting | None, default: Setting) -> Setting:
 
 
 def endpoints_of(given: object) -> list[str]:
-    """Where to connect or listen: one endpoint, or several. Raises ``ConfigurationError``."""
+    """Convert one or several endpoints to a list. Raises ``ConfigurationError`` unless they are strings."""
     if isinstance(given, str):
         return [given]
     endpoints: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else [given]
@@ -77,7 +79,7 @@ def endpoints_of(given: object) -> list[str]:
 
 
 def topics_of(given: object) -> list[bytes]:
-    """One topic, or several. Raises ``UsageError``."""
+    """Convert one or several topics to a list. Raises ``UsageError`` unless they are bytes."""
     topics: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes | str) else [given]
     for topic in topics:
         if not isinstance(topic, bytes):
@@ -86,7 +88,7 @@ def topics_of(given: object) -> list[bytes]:
 
 
 def text_of(name: str, given: object) -> str:
-    """A name, which may be given as bytes, as pyzmq has it. Raises ``UsageError``."""
+    """Convert ``str`` or ``bytes`` to a string. Raises ``UsageError`` if it is empty or not printable."""
     try:
         text = given.decode() if isinstance(given, bytes) else given
     except UnicodeDecodeError:
@@ -99,7 +101,7 @@ def text_of(name: str, given: object) -> str:
 
 
 def path_of(given: str | Path) -> Path:
-    """Raises ``UsageError`` for what is no path."""
+    """Convert an argument to a ``Path``, or raise ``UsageError``."""
     try:
         return Path(given)
     except TypeError:

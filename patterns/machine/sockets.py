@@ -24,10 +24,10 @@ from zmesh.patterns.machine.settings import endpoints_of, topics_of
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
-# ZeroMQ disconnects a peer that sends a frame of more than so many times the limit, before it fills the memory.
-# It tells nobody, not even a monitor.
+# To protect memory, ZeroMQ disconnects a peer whose frame exceeds the limit by this factor, or by ``MAX_EXCESS_BYTES``.
+# ZeroMQ does not report the reason, not even to a monitor.
 CUT_OFF_FACTOR: Final = 64
-MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024  # or one that exceeds the limit by this much
+MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 
 Options = Mapping[int, int | bytes]  # ZeroMQ's socket options
 
@@ -41,11 +41,12 @@ _DEFAULT_OPTIONS: Final[Options] = {
     zmq.CONNECT_TIMEOUT: 3000,
     zmq.HANDSHAKE_IVL: 3000,
     zmq.BACKLOG: 1024,
-    zmq.TCP_KEEPALIVE: 1,  # finds out within 90 s that a peer vanished, even if nothing is sent
+    zmq.TCP_KEEPALIVE: 1,  # Detects a vanished peer within 90 s, even on an idle connection.
     zmq.TCP_KEEPALIVE_IDLE: 60,
     zmq.TCP_KEEPALIVE_INTVL: 10,
     zmq.TCP_KEEPALIVE_CNT: 3,
-    zmq.TCP_MAXRT: 5000,  # ms without an acknowledgement; for longer, what is sent would stay in memory
+    # Disconnect after this many ms without an acknowledgement, so that unsent data does not pile up in memory.
+    zmq.TCP_MAXRT: 5000,
 }
 
 
@@ -53,7 +54,7 @@ _DEFAULT_OPTIONS: Final[Options] = {
 class SocketConfig:
     """How to open a socket. The user's ``options``, such as CURVE keys, override the pattern's ``defaults``.
 
-    Raises ``UsageError`` for what the user has given and no socket takes.
+    Raises ``UsageError`` if ``options`` or ``max_frame_bytes`` has the wrong type.
     """
 
     kind: int
@@ -62,9 +63,9 @@ class SocketConfig:
     options: Options | None = None
     defaults: Options = field(default_factory=dict)
     subscriptions: bytes | Sequence[bytes] = ()
-    linger_ms: int = 1000  # how long unsent messages have to leave when the socket is closed
+    linger_ms: int = 1000  # Closing waits this long for unsent messages.
     max_frame_bytes: int = MAX_FRAME_BYTES
-    accepts_errors: bool = False  # whether its routing id asks servers for error replies
+    accepts_errors: bool = False  # If true, the routing id tells servers to send error replies.
     gives_views: bool = False  # whether a large last frame is received without a copy, as a memoryview
 
     def __post_init__(self) -> None:
@@ -79,22 +80,22 @@ class SocketConfig:
 
     @property
     def longest_frame(self) -> float:
-        """The limit for frames that arrive; none where the user has left that to ZeroMQ."""
+        """The size limit of incoming frames. It is infinite if the user has disabled it or set ``zmq.MAXMSGSIZE``."""
         is_theirs = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
         return math.inf if is_theirs else self.max_frame_bytes
 
     def open(self, context: Context, prepare: Callable[[Socket], None] = lambda _: None) -> Socket:
-        """The socket, bound and connected after ``prepare``. Raises ``ConfigurationError`` and ``AddressInUse``."""
+        """Create the socket, call ``prepare``, then bind and connect. Raises ``ConfigurationError`` on failure."""
         limit = self.max_frame_bytes
         cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
         if self.kind == zmq.ROUTER:
             options[zmq.ROUTER_MANDATORY] = 1  # report messages to peers that have gone, instead of dropping them
         if self.kind in (zmq.SUB, zmq.XSUB):
-            options[zmq.SNDHWM] = 0  # of subscriptions: on a new connection libzmq drops those beyond it
+            options[zmq.SNDHWM] = 0  # On a new connection, libzmq drops subscriptions beyond this limit.
             # With backoff, a waiting subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0
-        if self.accepts_errors:  # new each time: a ROUTER ignores a connection whose id it still knows
+        if self.accepts_errors:  # The id is always new, because a ROUTER ignores a duplicate id.
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
         socket = _new_socket(context, self.kind)
         try:
@@ -114,7 +115,7 @@ class SocketConfig:
         return socket
 
 
-SocketConfigs = Mapping[str, SocketConfig]  # by the names that the machine uses
+SocketConfigs = Mapping[str, SocketConfig]  # The keys are the machine's socket names.
 
 
 def _new_socket(context: Context, kind: int) -> Socket:
@@ -141,9 +142,9 @@ def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
 
 @functools.cache
 def prefers_ipv4(endpoint: str) -> bool:
-    """Whether it names a host or an interface that has an IPv4 address, and perhaps an IPv6 address too.
+    """Whether the endpoint names a host or an interface that has an IPv4 address. This may block on DNS.
 
-    libzmq would take the latter, where plain ZeroMQ sockets neither listen nor connect. This may wait for the DNS.
+    If the name also has an IPv6 address, libzmq would choose that, but plain ZeroMQ peers use only IPv4 by default.
     """
     host = re.fullmatch(r"tcp://(?:.*;)?([^;:]*[^;:\d.*][^;:]*):[^:]+", endpoint)
     if host is None:
@@ -175,7 +176,7 @@ def _connect(socket: Socket, endpoint: str) -> None:
 
 def _attach(attach: object, endpoint: str) -> None:
     port = re.search(r"^tcp://.*:(\d+)$", endpoint)
-    if port is not None and int(port[1]) > 65535:  # libzmq would take another one
+    if port is not None and int(port[1]) > 65535:  # libzmq would silently use a different port.
         raise ConfigurationError(f"invalid endpoint {endpoint!r}: the port must be at most 65535")
     try:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ

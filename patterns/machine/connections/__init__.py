@@ -1,4 +1,4 @@
-"""What ZeroMQ hides from its users, and a pattern must know: the state of the connections behind a socket.
+"""Tracks the state of the connections behind a socket, which ZeroMQ does not expose.
 
 pattern_socket.py  ``PatternSocket``: one socket of a driver, with the three parts below
 traffic.py         detects a large message in transit, so that a slow link does not look like a dead peer

@@ -1,4 +1,4 @@
-"""Bounds what arrives for a blocking driver while its user is busy elsewhere.
+"""Limits the memory of messages that arrive between two calls of a blocking driver.
 
 ZeroMQ's own bound, a finite ``RCVHWM``, lets a peer abort the process (libzmq #3937), and counts messages instead of
 bytes. So ZeroMQ's queues are unbounded, and one thread per process empties them into backlogs that have a limit. That
@@ -22,8 +22,9 @@ from zmesh.errors import MessageTooLarge
 from zmesh.patterns.machine.frames import NOBLOCK
 
 DRAIN_INTERVAL_S: Final = 0.1
-MAX_DRAIN_S: Final = 0.5  # for one socket: a flood must not keep the user's next call, or other sockets, waiting
-FRAME_OVERHEAD_BYTES: Final = 64  # what Python needs to hold a frame, beside its content
+# Draining one socket stops after this long, so that a flood cannot starve other sockets or the user's next call.
+MAX_DRAIN_S: Final = 0.5
+FRAME_OVERHEAD_BYTES: Final = 64  # This is Python's memory overhead per frame.
 
 
 def held_bytes(message: Sequence[bytes]) -> int:
@@ -31,8 +32,8 @@ def held_bytes(message: Sequence[bytes]) -> int:
     return sum(map(len, message)) + FRAME_OVERHEAD_BYTES * len(message)
 
 
-class BacklogOverflow(Exception):  # an event for the driver, which users never see
-    """Messages were dropped at this point of the stream."""
+class BacklogOverflow(Exception):
+    """Tells the driver that messages were dropped at this point of the stream. Users never see this exception."""
 
     def __init__(self, messages: int, limit_bytes: float) -> None:
         super().__init__(messages, limit_bytes)
@@ -41,11 +42,11 @@ class BacklogOverflow(Exception):  # an event for the driver, which users never 
 
 
 class Backlog:
-    """Messages that wait for the user's next call. Beyond the limit it drops the oldest, but never the only one."""
+    """Buffers messages until the user's next call. On overflow, the oldest are dropped, but one is always kept."""
 
     def __init__(self, limit_bytes: float) -> None:
         self._limit_bytes = limit_bytes
-        self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # with their sizes
+        self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # (message, size in bytes)
         self._size_bytes = 0
         self._dropped = 0
 
@@ -61,13 +62,14 @@ class Backlog:
             except zmq.Again:
                 break
             except MessageTooLarge as error:
-                self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)  # its traceback holds the frames
+                # Store a copy of the error, because the original's traceback keeps the frames in memory.
+                self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)
             else:
                 self._append(message, held_bytes(message))
         return bool(self._entries)
 
     def pop(self) -> list[bytes]:
-        """The oldest message. Raises ``BacklogOverflow`` once before the first after a gap, and ``MessageTooLarge``."""
+        """Return the oldest message. Raises ``BacklogOverflow`` or ``MessageTooLarge`` in place of dropped messages."""
         if self._dropped:
             dropped = self._dropped
             self._dropped = 0
@@ -87,13 +89,13 @@ class Backlog:
 
 
 class DrainThread:
-    """Calls each registered function every ``DRAIN_INTERVAL_S``. The thread runs while there is one."""
+    """Calls each registered function every ``DRAIN_INTERVAL_S``. The thread exits when no function is left."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Begin without functions or a thread, as a forked process must."""
+        """Forget all functions and the thread. A forked child must call this."""
         self._lock = threading.RLock()  # the garbage collector may call ``remove`` at any point
         self._drains: dict[Callable[[], None], None] = {}
         self._running: tuple[threading.Thread, threading.Event] | None = None  # the event stops the thread
@@ -104,12 +106,13 @@ class DrainThread:
             if self._running is None:
                 stop = threading.Event()
                 thread = threading.Thread(target=self._run, args=(stop,), name="zmesh-patterns-drain", daemon=True)
-                with suppress(RuntimeError):  # the interpreter exits, or is out of threads: the next call tries again
+                # Starting fails at interpreter exit, or at the thread limit. The next call tries again.
+                with suppress(RuntimeError):
                     thread.start()
                     self._running = (thread, stop)
 
     def remove(self, drain: Callable[[], None], *, waits: bool = True) -> None:
-        """With ``waits``, the thread has ended on return if this was the last function."""
+        """Unregister a function. Removing the last function stops the thread, and ``waits`` also joins it."""
         with self._lock:
             self._drains.pop(drain, None)
             thread = None if self._drains else self._signal_stop()

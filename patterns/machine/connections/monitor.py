@@ -1,4 +1,4 @@
-"""Why a peer is unusable: ZeroMQ connects and fails in the background, and reports that only to a socket monitor."""
+"""Diagnoses connection failures, which ZeroMQ reports only to a socket monitor."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class ConnectionFault(enum.Enum):
     )
 
 
-# A fault is logged when it has occurred so often without a valid message in between. The others are not logged: it is
-# normal for a peer to start later or to restart. A restart can also interrupt one handshake.
+# A fault is logged after this many occurrences without a valid message in between. Faults that are not listed are never
+# logged, because peers may start late or restart. A restart can also interrupt one handshake.
 _LOG_AFTER: Final = {
     ConnectionFault.HANDSHAKE_CLOSED: 3,
     ConnectionFault.SERVER_KEY: 3,
@@ -84,16 +84,16 @@ class _Phase(enum.Enum):
     CONNECTING = enum.auto()
     HANDSHAKING = enum.auto()
     ESTABLISHED = enum.auto()
-    FAILED = enum.auto()  # the cause is recorded, and the events that follow from it say nothing new
+    FAILED = enum.auto()  # The cause is recorded, so follow-up events are ignored.
 
 
 class EndpointStatus:
-    """The connection to one endpoint, and its last fault. It outlasts the socket, which machines reopen to retry."""
+    """The connection state and last fault of one endpoint. The status is kept when the socket is reopened."""
 
     def __init__(self, owner: str, endpoint: str, *, has_server_key: bool = False) -> None:
         self.endpoint = endpoint
         self.fault: ConnectionFault | None = None
-        self.meter: TrafficMeter | None = None  # while the connection is established
+        self.meter: TrafficMeter | None = None  # The meter exists only while the connection is established.
         self.is_verified = False  # whether a valid message has arrived on this connection
         self._owner = owner
         self._has_server_key = has_server_key
@@ -123,7 +123,7 @@ class EndpointStatus:
             self._phase = _Phase.FAILED
 
     def receive_message(self, *, is_valid: bool) -> None:
-        """Until the first valid message, invalid ones mean that the peer has another protocol."""
+        """Record a message. Invalid messages before the first valid message indicate a protocol mismatch."""
         if is_valid:
             self.is_verified = True
             self.fault = None
@@ -132,13 +132,13 @@ class EndpointStatus:
             self._record(ConnectionFault.MESSAGES)
 
     def reset(self) -> None:
-        """The connection has ended."""
+        """Reset the state after the connection has ended."""
         self._phase = _Phase.CONNECTING
         self.meter = None
         self.is_verified = False
 
     def check_established(self) -> None:
-        """The machine gives up this connection. Record how far it got, unless it has another fault."""
+        """Before the socket closes, record an unfinished connection attempt as a fault, unless a fault is known."""
         if self.fault is None and self._phase is _Phase.CONNECTING:
             self.fault = ConnectionFault.NO_RESPONSE
         elif self.fault is None and self._phase is _Phase.HANDSHAKING:
@@ -156,7 +156,7 @@ class EndpointStatus:
             logger.warning("%s cannot use %s: %s", self._owner, self.endpoint, fault.value)
 
 
-# A monitor takes two of a context's sockets. With one monitor per so many, three quarters remain for other uses.
+# A monitor uses two of a context's sockets. Allowing one monitor per eight sockets leaves three quarters free.
 SOCKETS_PER_MONITOR: Final = 8
 
 _numbers = itertools.count()
@@ -172,13 +172,14 @@ class SocketMonitor:
 
     @classmethod
     def attach(cls, watched: Socket) -> SocketMonitor | None:
-        """None if the context, or the process, has no sockets to spare."""
+        """Start monitoring a socket. Returns None if the context or the process has no sockets to spare."""
         context = watched.context
         others = _monitors.setdefault(context, weakref.WeakSet())
         if len(others) >= int(context.get(zmq.MAX_SOCKETS)) // SOCKETS_PER_MONITOR:
             return None
         try:
-            reader = context.socket(zmq.PAIR, socket_class=zmq.Socket)  # also in a context of zmq.asyncio
+            # Even a zmq.asyncio context must return a blocking socket here.
+            reader = context.socket(zmq.PAIR, socket_class=zmq.Socket)
         except zmq.ZMQError:
             return None
         monitor = cls(watched, reader)
@@ -197,12 +198,12 @@ class SocketMonitor:
         """The endpoint, the kind and the value of each event since the last call."""
         while int(self._reader.get(zmq.EVENTS)) & int(zmq.POLLIN):
             frames = self._reader.recv_multipart()
-            if len(frames) == 2:  # Ctrl-C may have interrupted the last call between the two
+            if len(frames) == 2:  # Ctrl-C may have interrupted the previous call between an event's two frames.
                 event, value = _EVENT.unpack(frames[0])
                 yield frames[1].decode(errors="replace"), event, value
 
     def close(self) -> None:
-        """Stop the events first: without a reader, the next one would block ZeroMQ's I/O thread."""
+        """Stop monitoring before closing the reader, or the next event would block ZeroMQ's I/O thread."""
         with suppress(zmq.ZMQError):  # the context was terminated
             self._watched.monitor(None, 0)
         self._reader.close(0)

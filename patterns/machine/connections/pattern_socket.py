@@ -20,7 +20,7 @@ from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
 class PatternSocket:
     """A ZeroMQ socket with its monitor, its traffic meters and its backlog. The faults of its peers outlast a reopen.
 
-    ``send`` and ``receive`` are attributes, so that the path of a message has no call that it does not need.
+    ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message.
     """
 
     socket: Socket
@@ -31,7 +31,7 @@ class PatternSocket:
         self.name = name
         self.config = config
         self.can_receive = config.can_receive
-        self.wants_next_message = True  # whether ``note_message`` must be called for it
+        self.wants_next_message = True  # If true, the driver must call ``note_message`` for the next message.
         self._machine = machine
         options = config.options or {}
         self._statuses = [
@@ -40,7 +40,7 @@ class PatternSocket:
         ]
         self._monitor: SocketMonitor | None = None
         self._peer_meters: PeerMeters | None = None
-        self._has_message = False  # since the last sample
+        self._has_message_since_sample = False
         self._backlog: Backlog | None = None
 
     @property
@@ -62,7 +62,7 @@ class PatternSocket:
         self._receive_from_socket = self.receive
         self.wants_next_message = True
         if self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
-            # A raised frame limit raises this one, so that two of the largest messages fit.
+            # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
 
@@ -94,8 +94,8 @@ class PatternSocket:
         return any(status.meter is not None for status in self._statuses)
 
     def note_message(self, *, is_valid: bool) -> None:
-        """A whole message has arrived: the first since the last sample, or one from a peer that is not verified."""
-        self._has_message = True
+        """Record that a complete message has arrived. The driver calls this while ``wants_next_message`` is set."""
+        self._has_message_since_sample = True
         if not all(status.is_verified for status in self._statuses):
             self.read_events()
             for status in self._statuses:
@@ -104,7 +104,7 @@ class PatternSocket:
         self.wants_next_message = not is_valid
 
     def faults(self) -> Iterator[str]:
-        """Each endpoint that has a fault, and its last one."""
+        """Yield a description of the last fault of each failing endpoint."""
         self.read_events()
         for status in self._statuses:
             if status.fault is not None:
@@ -127,10 +127,10 @@ class PatternSocket:
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
         self.read_events()
         samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
-        # The machine has judged whole messages itself. If it has refused them, their bytes are no progress either.
-        received_bytes = 0 if self._has_message else sum(received for received, _ in samples)
+        # Complete messages do not count as progress: the machine has already seen them, and may have rejected them.
+        received_bytes = 0 if self._has_message_since_sample else sum(received for received, _ in samples)
         sent_bytes = sum(sent for _, sent in samples)
-        self._has_message = False
+        self._has_message_since_sample = False
         self.wants_next_message = True
         return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
 
@@ -141,7 +141,7 @@ class PatternSocket:
         return bool(self._backlog or int(self.socket.get(EVENTS)) & POLLIN)
 
     def drain(self) -> bool:
-        """Move what has arrived to the backlog, from which ``receive`` then reads first. Returns whether it has any."""
+        """Move waiting messages to the backlog, which ``receive`` reads first. Returns False if it is empty."""
         self.read_events()
         if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
             return False

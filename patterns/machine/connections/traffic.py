@@ -16,7 +16,7 @@ import zmq
 from zmesh.base.process.portability import TcpCounters, tcp_counters
 from zmesh.patterns.machine.protocol import Progress
 
-# Fewer bytes between two samples are heartbeats or a handshake. One full TCP segment has more.
+# Less traffic than this between two samples is only heartbeats or a handshake. A full TCP segment is larger.
 MIN_PROGRESS_BYTES: Final = 1024
 _SRCFD: Final = int(zmq.SRCFD)
 
@@ -26,18 +26,18 @@ class TrafficMeter:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._peer_address: object = None  # at the first sample: identifies the connection
+        self._peer_address: object = None  # A changed address shows that the descriptor was reused.
         self._last = TcpCounters(0, 0, has_send_queue=False)
 
     def sample(self) -> tuple[int, int]:
-        """The bytes of large messages that were received, and those that were sent, since the last sample."""
+        """Return the bytes received and sent since the last sample, counting only large messages."""
         counters = self._read()
         if counters is None:
             return 0, 0
         last = self._last
         self._last = counters
         received = counters.received_bytes - last.received_bytes
-        # Without a queue, the link has kept up with the sender.
+        # An empty send queue means that the link keeps up, so no outgoing message is delayed.
         sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
         return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
 
@@ -65,7 +65,7 @@ class PeerMeters:
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}  # by descriptor
 
     def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
-        """Receives a whole message: the routing id itself, and the other frames with ``rest``."""
+        """Return a receive function that records each peer's descriptor. ``rest`` reads the frames after the id."""
         receive = super(zmq.Socket, router).recv
         seen = self._seen
 
@@ -81,7 +81,7 @@ class PeerMeters:
         return receive_message
 
     def sample(self, name: str, peers: Mapping[bytes, bool]) -> Iterator[Progress]:
-        """Keep the meters of ``peers``, and sample those that map to True. ``name`` is the socket's."""
+        """Yield the progress on socket ``name`` of the ``peers`` that map to True. Forget peers that are not listed."""
         for routing_id, descriptor in self._seen.items():
             known = self._meters.get(descriptor)
             if descriptor >= 0 and (known is None or known[0] != routing_id):
@@ -98,5 +98,5 @@ class PeerMeters:
 def _descriptor_of(frame: zmq.Frame) -> int:
     try:
         return int(frame.get(_SRCFD))
-    except zmq.ZMQError:  # inproc has none
+    except zmq.ZMQError:  # An inproc connection has no descriptor.
         return -1
