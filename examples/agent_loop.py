@@ -1,7 +1,7 @@
-"""An agent loop with a tool, a person's approval, and another tool. Kill its worker at any time: it goes on.
+"""An agent loop with two tools and a human approval. The job resumes if you kill its worker at any time.
 
 zmesh-node --agent examples/agent_loop.py       # one worker, or several
-python examples/agent_loop.py order-7           # asks you. Ctrl-C, and the same line tomorrow, finds the same job
+python examples/agent_loop.py order-7           # asks for approval; after Ctrl-C, run it again to rejoin the job
 """
 
 import sys
@@ -12,12 +12,12 @@ import zmesh
 
 @dataclass
 class Move:
-    tool: str  # "" when the model has its last word
+    tool: str  # This is empty in the model's final answer.
     text: str
 
 
 def think(history: list[str]) -> Move:
-    """Put your language model here. Its answers are recorded, so they need not be the same twice."""
+    """Put your language model here. Its answers are recorded, so it need not be deterministic."""
     moves = [Move("look_up", history[0]), Move("refund", history[-1]), Move("", f"Closed: {history[-1]}")]
     return moves[len(history) - 1]
 

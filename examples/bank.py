@@ -3,8 +3,8 @@
 python examples/bank.py vault       # in one terminal: keeps the balance, in the file bank.sqlite
 python examples/bank.py teller      # in another, or on another machine of the mesh: type amounts
 
-Kill either program at any time, also with `kill -9`, and start them again in any order: each deposit that the teller
-has called accepted is in the balance exactly once. If it was killed before it could say so, you cannot know.
+Kill either program at any time, even with SIGKILL, and restart them in any order. Each deposit that the teller has
+printed as accepted is counted exactly once. A deposit that the teller did not confirm may or may not be counted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ VAULT_ID = 100
 
 
 def opened_database() -> sqlite3.Connection:
-    """The account; it has nothing in it at first."""
+    """Open the database, and create the account with a balance of 0 if it is missing."""
     database = sqlite3.connect("bank.sqlite")
     with database:
         database.execute("CREATE TABLE IF NOT EXISTS account (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL)")
@@ -29,7 +29,6 @@ def opened_database() -> sqlite3.Connection:
 
 
 def balance(database: sqlite3.Connection) -> int:
-    """What is in the account."""
     ((amount,),) = database.execute("SELECT balance FROM account").fetchall()
     return int(amount)
 
@@ -39,13 +38,13 @@ async def vault() -> None:
     database = opened_database()
 
     def deposit(message: zmesh.AgentMessage) -> None:
-        """The handler. If this process dies while it works, the next one is given the same message again."""
-        with database:  # one transaction stores the new balance and the mark that `once` makes
+        """Apply a deposit. If the process crashes meanwhile, the message is redelivered after the restart."""
+        with database:  # One transaction stores the new balance and the deduplication record.
             if zmesh.once(database, message):
                 database.execute("UPDATE account SET balance = balance + ?", (int(message.payload),))
         print(f"balance {balance(database)}")
 
-    # The messages belong to the node of this name: with another name, another process would get them.
+    # Durable messages are stored per node id, so the id must stay the same across restarts.
     async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="vault")) as network:
         print(f"balance {balance(database)}; Ctrl-C stops it")
         await network.register_agent(VAULT_ID, handler=deposit)
@@ -53,7 +52,7 @@ async def vault() -> None:
 
 
 async def teller() -> None:
-    """Accept deposits, whether or not the vault is there."""
+    """Accept deposits, even while the vault is down."""
     async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="teller")) as network:
         agent = await network.register_agent(os.getpid())
         typed = asyncio.StreamReader()
@@ -64,7 +63,8 @@ async def teller() -> None:
             if not (amount.isascii() and amount.isdigit() and len(amount) < 12):
                 print("an amount is a whole number, of 11 digits at most")
                 continue
-            await agent.send(VAULT_ID, amount.encode(), durable=True)  # returns when it is on this machine's disk
+            # The call returns when the message is on this machine's disk.
+            await agent.send(VAULT_ID, amount.encode(), durable=True)
             print(f"accepted {amount}")
 
 

@@ -1,8 +1,8 @@
-"""A camera publishes 30 pictures a second, as numpy arrays. Each viewer gets the newest one whenever it is ready.
+"""A camera publishes 30 pictures per second, as numpy arrays. Each viewer gets the newest picture when it is ready.
 
 python examples/camera.py film          # in one terminal
 python examples/camera.py watch         # in another, or on another machine of the mesh: it gets every picture
-python examples/camera.py watch 0.2     # needs 0.2 s for each, and still gets no old ones
+python examples/camera.py watch 0.2     # a slow viewer (0.2 s per picture), which skips old pictures
 python examples/camera.py stop          # an emergency stop, which overtakes the pictures
 
 It needs numpy: pip install numpy
@@ -37,7 +37,7 @@ async def film() -> None:
 
 
 async def watch(slow_s: float) -> None:
-    """Look at the newest picture, again and again, until somebody says stop."""
+    """Process the newest picture in a loop, until a stop message arrives."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent()
         await agent.join_group("camera.front", newest=True)
@@ -55,7 +55,7 @@ async def watch(slow_s: float) -> None:
 
 
 async def stop() -> None:
-    """Tell all viewers to stop, ahead of whatever waits for them."""
+    """Send all viewers a stop message, which overtakes their queued pictures."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent()
         await network.registry.wait_for_nodes(2)

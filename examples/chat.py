@@ -16,12 +16,12 @@ GROUP = "chat"
 
 
 def show(message: zmesh.AgentMessage) -> None:
-    """The handler: a plain function will do."""
+    """Print a message. A handler can be a plain function."""
     print(message.payload.decode(errors="replace"))
 
 
 async def announce_arrivals(network: zmesh.AgentNetwork) -> None:
-    """Tell who joins the mesh."""
+    """Print each node that joins the mesh."""
     async for event in network.registry.watch():
         if event.kind is zmesh.RegistryEventKind.NODE_JOINED and not event.node.is_self:
             print(f"* {event.node.node_id} is here")

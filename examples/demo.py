@@ -1,8 +1,8 @@
-"""A demonstration of 15 seconds: three nodes meet, talk, and notice that one of them was killed.
+"""A 15-second demo: three nodes form a mesh, exchange messages, and detect that one of them was killed.
 
-Starts three real ``zmesh-node`` processes on the loopback interface, each with a key directory of its own, as if they
-were three machines. It controls them as any program can: commands on standard input, one JSON event a line on standard
-output. Ends with exit code 1 if anything that should happen does not.
+The demo starts three real ``zmesh-node`` processes on the loopback interface, each with its own key directory, as if
+they were three machines. It writes commands to their standard input, and reads one JSON event per line from their
+standard output. The exit code is 1 if an expected event does not occur.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 Event = dict[str, Any]
 Start = Callable[..., Awaitable["Node"]]
 
-PATIENCE_S = 15.0  # for any single thing to happen; what works takes less than two
+STEP_TIMEOUT_S = 15.0  # Each step normally takes less than two seconds.
 
 
 class DemoFailed(Exception):
@@ -35,7 +35,7 @@ class Node:
         if process.stdin is None or process.stdout is None:
             raise DemoFailed(f"{name} was started without pipes")
         self.name = name
-        self.agent_id = 0  # of its echo agent; known from the banner
+        self.agent_id = 0  # The node's banner provides the id of its echo agent.
         self._process = process
         self._commands = process.stdin
         self._output = process.stdout
@@ -66,7 +66,7 @@ class Node:
         return next(event for event in reversed(self._events) if event["event"] == kind)
 
     async def type(self, command: str, answers: str = "") -> Event:
-        """Give it a command, as at its prompt, and wait for the result."""
+        """Send a command to the node's prompt, and wait for the result."""
         name = answers or command.split()[0]
         seen = len(self._events)
         self._commands.write(f"{command}\n".encode())
@@ -81,16 +81,16 @@ class Node:
         return result
 
     async def expect(self, wanted: Callable[[Event], bool], what: str, since: int = 0) -> Event:
-        """The first such event, as soon as it is there."""
+        """Wait for the first event that matches ``wanted``, starting at index ``since``."""
 
         def found() -> Event | None:
             return next((event for event in self._events[since:] if wanted(event)), None)
 
         try:
-            async with asyncio.timeout(PATIENCE_S), self._news:
+            async with asyncio.timeout(STEP_TIMEOUT_S), self._news:
                 await self._news.wait_for(lambda: found() or self._reading.done())
         except TimeoutError:
-            raise DemoFailed(f"waited {PATIENCE_S:g} s for {self.name} {what}") from None
+            raise DemoFailed(f"waited {STEP_TIMEOUT_S:g} s for {self.name} {what}") from None
         event = found()
         if event is None:
             raise DemoFailed(f"{self.name} ended with exit code {await self._process.wait()}, and was {what}")
@@ -114,7 +114,7 @@ class Node:
         )
 
     def kill(self) -> int:
-        """Kill the process, with no chance to say goodbye. Returns its pid."""
+        """Kill the process without a graceful shutdown, and return its pid."""
         self._process.send_signal(signal.SIGKILL)
         return self._process.pid
 
@@ -155,7 +155,7 @@ async def meet(start: Start) -> tuple[Node, Node, Node]:
     banner = await alpha.introduce()
     address = banner["addresses"][0]
     say("alpha", f"$ zmesh-node                    founded the mesh {banner['mesh']!r}, at {address}")
-    beta = await start("beta", "--bootstrap", address)  # on a network with multicast they find each other
+    beta = await start("beta", "--bootstrap", address)  # With multicast, --bootstrap is unnecessary.
     shown = await beta.expect(lambda event: event["event"] == "join_code", "to show a code")
     say("beta", f"$ zmesh-node                    to join the mesh of alpha, type this code there: {shown['code']}")
     await alpha.expect(lambda event: event["event"] == "join_request", "to be asked")
@@ -178,7 +178,7 @@ async def meet(start: Start) -> tuple[Node, Node, Node]:
 
 
 async def talk(alpha: Node, beta: Node, gamma: Node) -> None:
-    """Point to point, group, broadcast."""
+    """Send direct messages, a group message and a broadcast."""
     title("2. They talk: to one agent, to a group, to everybody.")
     await beta.type(f"send {alpha.agent_id} hello from beta")
     heard = await alpha.hears("hello from beta")
@@ -209,7 +209,7 @@ async def talk(alpha: Node, beta: Node, gamma: Node) -> None:
 
 
 async def lose_one(alpha: Node, beta: Node, gamma: Node) -> None:
-    """One node is killed, the others notice and go on."""
+    """Kill one node, and check that the others detect the failure and keep working."""
     title("3. gamma is killed with SIGKILL: no goodbye.")
     killed_ms = time.time() * 1000
     say("gamma", f"kill -KILL {gamma.kill()}")
@@ -223,7 +223,7 @@ async def lose_one(alpha: Node, beta: Node, gamma: Node) -> None:
 
 
 async def part(alpha: Node, beta: Node) -> None:
-    """The others leave as they should."""
+    """Shut down the remaining nodes gracefully."""
     title("4. The others leave.")
     await beta.type("quit")
     await alpha.sees("node_left", beta)
@@ -236,7 +236,7 @@ async def part(alpha: Node, beta: Node) -> None:
 
 @contextlib.asynccontextmanager
 async def nodes_in(home: Path) -> AsyncIterator[Start]:
-    """Gives a function that starts a node; whatever it started is ended with the context."""
+    """Yield a function that starts a node, and kill all started nodes on exit."""
     started: list[Node] = []
 
     async def start(name: str, *more: str) -> Node:
@@ -251,7 +251,6 @@ async def nodes_in(home: Path) -> AsyncIterator[Start]:
 
 
 async def demo() -> None:
-    """The whole show."""
     with tempfile.TemporaryDirectory(prefix="zmesh-demo-") as home:
         async with nodes_in(Path(home)) as start:
             alpha, beta, gamma = await meet(start)

@@ -4,7 +4,7 @@ python examples/elected_leader.py ann         # in one terminal
 python examples/elected_leader.py bob         # in another, and so on; then kill the leader
 python examples/elected_leader.py             # who leads? Prints each new leader
 
-Stop the leader with Ctrl-C: the next one leads at once. With `kill -9`: when its lease has run out, after 3 s.
+After Ctrl-C, the next leader takes over immediately. After SIGKILL, it takes over when the 3 s lease expires.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import zmesh
 
 
 async def stand(name: str) -> None:
-    """Stand for election again and again, and lead when elected."""
+    """Campaign for leadership, and campaign again after losing it."""
     async with zmesh.AgentNetwork() as network:
         print(f"{name} is there")
         while True:
             async with network.coordinator.leader("choir").lead(name.encode(), ttl_s=3.0) as term:
                 print(f"{name} leads, in term {term.fencing_token}")
-                await term.lost()  # a leader that was cut off learns here that it leads no more
+                await term.lost()  # This returns when leadership is lost, for example in a partition.
             print(f"{name} no longer leads")
 
 

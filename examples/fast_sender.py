@@ -1,7 +1,7 @@
 """Send many small messages without waiting, and wait only for the receipt of the last one.
 
     python examples/fast_sender.py              # both ends, in two processes on this machine
-    python examples/fast_sender.py 10_000_000   # so many messages
+    python examples/fast_sender.py 10_000_000   # sets the number of messages
 
 Messages to one agent arrive in the order they were sent, so the last one's acknowledgement covers all before it.
 """
@@ -22,7 +22,7 @@ RECEIVER_ID = 100
 
 
 async def receive() -> None:
-    """Count what comes."""
+    """Count messages until all have arrived."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(RECEIVER_ID)
         received = 0
@@ -34,7 +34,7 @@ async def receive() -> None:
 
 
 async def send() -> None:
-    """Send it all and wait until it was acknowledged."""
+    """Send all messages, and wait for the last acknowledgement."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid())
         await network.registry.wait_for_agent(RECEIVER_ID)
@@ -48,7 +48,7 @@ async def send() -> None:
 
 
 def run_receiver() -> None:
-    """The other process."""
+    """Run the receiver in the child process."""
     with contextlib.suppress(KeyboardInterrupt):
         zmesh.run(receive())
 

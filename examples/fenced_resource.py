@@ -1,11 +1,11 @@
-"""A resource that refuses writers who have lost its lock without noticing, by their old fencing tokens.
+"""A resource that uses fencing tokens to reject writers that have lost their lock without noticing.
 
 python examples/fenced_resource.py guard          # in one terminal: has the resource
 python examples/fenced_resource.py write ann      # in another: writes as long as it holds the lock
 python examples/fenced_resource.py write bob      # in a third: waits for the lock
 
-After some seconds stop ann (Ctrl-Z, or `kill -STOP`): soon bob has the lock. Let her go on (`fg`, or `kill -CONT`):
-her next write is too late, and is refused. She could not have prevented it by checking the lock first.
+After a few seconds, suspend ann with Ctrl-Z, and bob soon gets the lock. Then resume ann with ``fg``: her next write
+has a stale token, and is rejected. Checking the lock before the write could not have prevented that.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ async def write(name: str) -> None:
             async with network.coordinator.lock("resource", ttl_s=2.0) as lock:
                 print(f"{name} holds the lock, token {lock.fencing_token}")
                 while lock.is_held:
-                    await asyncio.sleep(0.5)  # whoever is stopped here has looked, and writes all the same
+                    # A process that is suspended here has already checked the lock, and will still write.
+                    await asyncio.sleep(0.5)
                     try:
                         await agent.request(GUARD, f"{lock.fencing_token} {name} was here".encode())
                     except zmesh.HandlerFailed as error:

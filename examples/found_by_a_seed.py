@@ -2,10 +2,10 @@
 
     python examples/found_by_a_seed.py
 
-Three workers write to a store, but only while they hold a lock. Its lease ends by itself, so that a dead worker blocks
-nobody, and a worker looks at its clock before every write. This looks right and is wrong: a message can take long, and
-the lease may end before it arrives. The fix is a fencing token, which the store checks. There are no sockets and no
-waiting: a minute of network, with cuts, clogs, pauses and crashes, takes some milliseconds.
+Three workers write to a store, but only while they hold a lock. The lock's lease expires, so that a dead worker blocks
+nobody, and a worker checks its clock before every write. The bug is that a write can be delayed until after the lease
+has expired. The fix is a fencing token, which the store checks. The simulation uses no sockets and no real time: a
+minute with partitions, congestion and pauses takes milliseconds.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ SEEDS = 200
 
 @dataclass(frozen=True)
 class Written:
-    """The store has taken a write of the holder with this token."""
+    """Records that the store has accepted a write with this token."""
 
     token: int
 
 
 async def lock_server(place: Place) -> None:
-    """Gives the lock to one worker at a time, with a number that grows."""
+    """Grant the lock to one worker at a time, with an increasing token."""
     clock = asyncio.get_running_loop().time
-    token, free_at = 0, clock() + LEASE_S  # after a restart, whoever held it may hold it still
+    token, free_at = 0, clock() + LEASE_S  # After a restart, an earlier lease may still be valid.
     async for worker, question in place:
         if clock() >= free_at:
             token, free_at = max(token + 1, int(clock() * 1000)), clock() + LEASE_S
@@ -61,7 +61,7 @@ async def worker(place: Place) -> None:
         try:
             async with asyncio.timeout(0.5):
                 question, token = None, 0
-                while question != asked_at:  # else it is the answer to an older question, and the lease is over
+                while question != asked_at:  # Ignore replies to earlier requests, whose leases may have expired.
                     _, (question, token) = await place.receive()
         except TimeoutError:
             continue
@@ -71,13 +71,13 @@ async def worker(place: Place) -> None:
 
 
 async def careless_store(place: Place) -> None:
-    """Takes every write."""
+    """Accept every write, without checking its token."""
     async for _, token in place:
         place.observe(Written(token))
 
 
 async def fencing_store(place: Place) -> None:
-    """Takes no write of a holder after one of a later holder."""
+    """Reject writes whose token is lower than the highest token so far."""
     newest = 0
     async for _, token in place:
         if token >= newest:
@@ -86,12 +86,11 @@ async def fencing_store(place: Place) -> None:
 
 
 class OneAfterTheOther(Checker):
-    """No write of an earlier holder comes after one of a later holder."""
+    """Checks that the tokens of accepted writes never decrease."""
 
     newest = 0
 
     def observed(self, host: Host, observation: Any) -> None:
-        """Judge what the store took."""
         if isinstance(observation, Written):
             if observation.token < self.newest:
                 self.world.fail(host, f"written by {observation.token}, after {self.newest} had the lock")
@@ -116,19 +115,19 @@ class Careless(Subject):
     )
 
     def build(self) -> None:
-        """Start everybody."""
+        """Install the checker, and start all hosts."""
         self.world.watch(OneAfterTheOther(self.world))
         for number in range(self.scenario.nodes):
             main = {0: lock_server, 1: self.store}.get(number, worker)
             self.world.add(f"n{number}", program(main)).start()
 
     def complaints(self) -> list[str]:
-        """Nothing in particular is demanded after the faults."""
+        """Report no problems, because this example checks nothing after the faults have ended."""
         return []
 
 
 class Fencing(Careless):
-    """The same, with a store that looks at tokens."""
+    """The same system, with a store that checks fencing tokens."""
 
     store = staticmethod(fencing_store)
 
@@ -140,7 +139,7 @@ def first_failure(subject: type[Subject]) -> Outcome | None:
 
 
 def main() -> None:
-    """Find it, make it small, put it right."""
+    """Find a failing seed, shrink its scenario, and verify the fix."""
     found = first_failure(Careless)
     if found is None:
         raise SystemExit(f"{SEEDS} seeds hold: the bug hides well")

@@ -16,14 +16,14 @@ SENDER, SLOW = 1, 2
 
 
 async def slow(message: zmesh.AgentMessage) -> None:
-    """Handles messages slowly, and fails at one of them."""
+    """Handle messages slowly, and fail on the payload ``nonsense``."""
     await asyncio.sleep(0.05)
     if message.payload == b"nonsense":
         raise ValueError("what is this?")
 
 
 def config(home: Path, node_id: str) -> zmesh.NetworkConfig:
-    """A node of its own on this machine."""
+    """Return the configuration of a node that is reachable only on this machine."""
     return zmesh.NetworkConfig(
         home=home, node_id=node_id, listen="tcp://127.0.0.1:0", mdns=False, handler_concurrency=1
     )
@@ -44,13 +44,12 @@ async def follow(receipt: zmesh.Receipt, name: str) -> None:
 
 
 async def main() -> None:
-    """Send, follow, overflow, ask why."""
     with tempfile.TemporaryDirectory() as home:
         lamp = zmesh.AgentNetwork(config(Path(home), "lamp"))
         desk = zmesh.AgentNetwork(config(Path(home), "desk"))
         async with lamp:
             await desk.join_network(lamp.info().addresses)
-            # Ten messages may wait; beyond that the newest is refused, and its sender told.
+            # The mailbox holds ten messages. Further messages are rejected, and their sender is notified.
             await lamp.register_agent(SLOW, handler=slow, mailbox_limit=10, overflow=zmesh.Overflow.FAIL)
             sender = await desk.register_agent(SENDER)
             await desk.registry.wait_for_agent(SLOW)

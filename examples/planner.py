@@ -20,7 +20,7 @@ class Section:
     text: str
 
 
-@zmesh.function(concurrency=1)  # a worker writes one text at a time; the next goes to whoever is free
+@zmesh.function(concurrency=1)  # Each worker handles one call at a time.
 def write(prompt: str, max_words: int = 12) -> Iterator[str]:
     """Answer a prompt word by word. Put your model here: this one only repeats the question."""
     for word in f"A few words on {prompt}".split()[:max_words]:
@@ -30,7 +30,7 @@ def write(prompt: str, max_words: int = 12) -> Iterator[str]:
 
 @zmesh.function
 async def report(context: zmesh.Context, topic: str) -> AsyncIterator[Section]:
-    """Write a report. Its sections are written side by side, and come in their order."""
+    """Write a report. The sections are written concurrently, and yielded in order."""
     model = context.network.remote(write, idle_timeout_s=30)
 
     async def section(title: str) -> Section:

@@ -3,7 +3,7 @@
 python examples/shared_counter.py watch           # in one terminal
 python examples/shared_counter.py count 10000     # in others, as many as you like, on any machine of the mesh
 
-Workers that cannot reach each other go on counting, and agree on the number as soon as they can again.
+Workers keep counting during a network partition, and their counts converge when it heals.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ async def count(times: int) -> None:
     async with zmesh.AgentNetwork() as network:
         jobs = network.state.counter("jobs")
         for _ in range(times):
-            await asyncio.sleep(0.001)  # a job
+            await asyncio.sleep(0.001)  # This simulates a job.
             await jobs.add()
         print(f"counted {times:,} jobs, and knows of {await jobs.value():,}")
 

@@ -1,7 +1,7 @@
-"""An answer in many items: a story, word by word, as a language model gives tokens. The listener may stop it.
+"""A streamed reply: a story arrives word by word, like a language model's tokens. The listener can cancel it.
 
 python examples/storyteller.py tell           # in one terminal
-python examples/storyteller.py listen 10      # in another: ten words, and then it stops; without a number, all of it
+python examples/storyteller.py listen 10      # in another: cancels after ten words; omit the number to hear all
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ SENTENCES = 50
 
 @zmesh.resumable
 async def tell(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
-    """The handler: an async generator. ``yield`` waits while the listener is behind, and raises when it leaves."""
+    """Stream the story. ``yield`` waits while the listener is behind, and raises if the listener cancels."""
     words = [word.encode() for word in BEGINNING] * SENTENCES
-    said = message.offset  # 0, or what the listener has already: this process was started again in between
+    said = message.offset  # A stream that resumes after a restart skips the words already received.
     await message.progress(said / len(words), "clearing the throat")
     try:
         for word in words[said:]:
@@ -62,7 +62,7 @@ async def listen(words: int | None) -> None:
 
 
 def show(progress: zmesh.Progress) -> None:
-    """What a user interface would draw as a bar."""
+    """Print the progress, which a user interface would draw as a bar."""
     print(f"[{progress.fraction or 0:.0%}] {progress.text}", flush=True)
 
 

@@ -28,7 +28,7 @@ async def work() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            left = await network.drain(timeout_s=5.0)  # it gets no new requests, and answers those that it has
+            left = await network.drain(timeout_s=5.0)  # Draining stops new requests, and finishes pending requests.
             print(f"stopped with {left.handlers + left.queued} questions unanswered")
 
 
@@ -36,7 +36,7 @@ async def ask(text: str) -> None:
     """Wait for a worker and ask it."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid())
-        async for _ in network.registry.watch():  # begins with what is there already
+        async for _ in network.registry.watch():  # The watch first reports the existing nodes and agents.
             if network.registry.agents(capability=COUNT_WORDS.name):
                 break
         answer = await agent.request(COUNT_WORDS, text.encode(), timeout_s=5.0)

@@ -1,11 +1,11 @@
-"""A pool of workers: which of them is chosen, what happens when one is slow or leaves, and a queue of jobs.
+"""A worker pool: load balancing, a slow worker, a worker that leaves, and a queue group.
 
 python examples/worker_pool.py
 
 One node sends requests, and another has four workers, of which one is slow. The example prints how many requests each
-worker gets: in turn; by what is outstanding, which spares the slow one; and with hedges, where a second worker is asked
-after 20 ms. Then a worker is closed while it has requests, and the others answer them. Last, jobs are published to a
-group: each goes to one worker of the queue, and the observer, which is in no queue, sees all of them.
+worker gets with round-robin, with least-outstanding routing, and with hedging after 20 ms. Then a worker is closed
+while it has requests, and the others answer them. Finally, jobs are published to a topic: each job goes to one worker
+of the queue group, and an observer outside that group sees every job.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ LEAST = zmesh.Capability(WORK, zmesh.Choice.LEAST_OUTSTANDING)
 
 
 class Pool:
-    """The workers, and how often each was asked."""
+    """The workers, and the number of requests that each has received."""
 
     def __init__(self, network: zmesh.AgentNetwork) -> None:
         self._network = network
         self.asked: Counter[int] = Counter()
 
     async def add(self, agent_id: int) -> zmesh.Agent:
-        """A worker that needs a millisecond; the slow one needs 100."""
+        """Add a worker that takes 1 ms per request, or 100 ms if it is the slow worker."""
 
         async def work(message: zmesh.AgentMessage) -> bytes:
             self.asked[agent_id] += 1
@@ -44,13 +44,13 @@ class Pool:
         return agent
 
     def shares(self) -> str:
-        """Who was asked how often, since the last time."""
+        """Format the request count of each worker, and reset the counts."""
         asked, self.asked = self.asked, Counter()
         return ", ".join(f"{agent_id}: {asked[agent_id]}" for agent_id in sorted(asked))
 
 
 async def ask(client: zmesh.Agent, to: zmesh.Capability, times: int, **how: object) -> float:
-    """Ask four at a time; how long the slowest answer took, in seconds."""
+    """Send requests, four at a time, and return the highest latency in seconds."""
     slowest = 0.0
 
     async def some() -> None:
@@ -65,7 +65,6 @@ async def ask(client: zmesh.Agent, to: zmesh.Capability, times: int, **how: obje
 
 
 async def demonstrate(front: zmesh.AgentNetwork, back: zmesh.AgentNetwork) -> None:
-    """The whole story."""
     pool = Pool(back)
     workers = [await pool.add(agent_id) for agent_id in range(1, 5)]
     client = await front.register_agent(100)
@@ -96,10 +95,10 @@ async def demonstrate(front: zmesh.AgentNetwork, back: zmesh.AgentNetwork) -> No
 
 
 async def main() -> None:
-    """Two nodes of a mesh of their own."""
+    """Run the example on two nodes of a temporary mesh."""
     with tempfile.TemporaryDirectory() as home:
         settings = {"home": Path(home), "listen": "tcp://127.0.0.1:0", "mdns": False}
-        # mypy takes each value of `settings` for any of its types.
+        # mypy cannot infer a separate type for each value of ``settings``.
         front = zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="front", **settings))  # type: ignore[arg-type]
         back = zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="back", **settings))  # type: ignore[arg-type]
         async with front:

@@ -26,7 +26,7 @@ async def serve(name: str, number: int) -> None:
 
 
 async def main() -> None:
-    """Ask six times, and end the primary in between."""
+    """Send six requests, and stop the primary after the third."""
     ann, bob = (asyncio.create_task(serve(name, number)) for number, name in enumerate(("Ann", "Bob")))
     async with AsyncBinaryStarClient(CLIENTS, timeout_s=0.3, tries=30) as client:
         for number in range(6):

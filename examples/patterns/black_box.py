@@ -16,7 +16,7 @@ ANIMALS = (b"cat", b"dog", b"fish", b"snail")
 
 
 async def main() -> None:
-    """Publish until both have something, and say who got what."""
+    """Publish until each worker has seen two topics, and print the topics of each."""
     async with (
         AsyncSnailPublisher("tcp://127.0.0.1:*") as publisher,
         AsyncBlackBoxReader(publisher.endpoint(), ["tcp://127.0.0.1:*"] * 2) as reader,

@@ -14,13 +14,13 @@ PULSE = Pulse(heartbeat_s=0.1, silence_s=0.5)
 
 
 async def serve(number: int) -> None:
-    """Keep the map, or a copy of it."""
+    """Run one server of the pair."""
     async with AsyncCloneServer(SERVERS[number], peer=SERVERS[1 - number], is_primary=number == 0, pulse=PULSE):
         await asyncio.Event().wait()
 
 
 async def main() -> None:
-    """Set prices, end the first server, and go on with the second."""
+    """Set prices, stop the first server, and continue with the second."""
     first, second = (asyncio.create_task(serve(number)) for number in range(2))
     async with AsyncCloneClient(SERVERS, pulse=PULSE) as ann, AsyncCloneClient(SERVERS, b"/eel", pulse=PULSE) as bob:
         await ann.set(b"/cod/price", b"7")

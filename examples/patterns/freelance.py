@@ -21,7 +21,7 @@ async def serve(name: str, server: AsyncFreelanceServer) -> None:
 
 
 async def main() -> None:
-    """Ask six times, and end the first server in between."""
+    """Send six requests, and stop the first server after the third."""
     endpoints = ["tcp://127.0.0.1:5561", "tcp://127.0.0.1:5562"]
     first, second = (
         asyncio.create_task(serve(name, AsyncFreelanceServer(endpoint)))

@@ -1,4 +1,4 @@
-"""A late subscriber gets what was published before it came, and learns how much of that is lost.
+"""A late subscriber receives earlier messages, and learns how many of them are no longer available.
 
 python examples/patterns/gap_detection.py
 """

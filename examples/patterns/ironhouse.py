@@ -14,12 +14,12 @@ from zmesh.patterns import AsyncTransferClient, AsyncTransferServer, Certificate
 
 
 async def read(name: bytes, number: int) -> bytes | None:
-    """One chunk."""
+    """Serve a file that consists of one chunk."""
     return b"the secret recipe" if number == 0 else None
 
 
 async def main() -> None:
-    """Both ask for the recipe."""
+    """Let Ann and Bob each try to download the recipe."""
     server, ann, bob = (Certificate.generate() for _ in range(3))
     with zmq.Context() as context, IronhouseDoor(context, {ann.public: "Ann"}):
         endpoint, options = "tcp://127.0.0.1:5571", server.ironhouse_options()

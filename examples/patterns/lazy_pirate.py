@@ -24,7 +24,7 @@ for _ in range(3):
 
 
 def keep_a_server_running(lives: int) -> None:
-    """As a supervisor would."""
+    """Restart the server whenever it exits, as a process supervisor would."""
     for _ in range(lives):
         subprocess.run([sys.executable, "-c", SERVER], check=False)
 

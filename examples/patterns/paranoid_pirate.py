@@ -23,7 +23,7 @@ async def work(name: str, endpoint: str) -> None:
 
 
 async def main() -> None:
-    """Ask for six things."""
+    """Send six requests through the queue."""
     async with AsyncParanoidPirateQueue("tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as queue:
         workers = [asyncio.create_task(work(name, queue.endpoint("workers"))) for name in ("Ann", "Bob")]
         async with AsyncLazyPirateClient(queue.endpoint("clients")) as client:

@@ -12,7 +12,7 @@ from zmesh.patterns import AsyncParanoidPirateWorker, AsyncPipeline
 
 
 async def work(endpoint: str, name: bytes, seconds: float) -> None:
-    """Answer with the worker's name after so many seconds."""
+    """Reply to each task with the worker's name, after a delay of ``seconds``."""
 
     async def handle(frames: list[bytes]) -> list[bytes]:
         await asyncio.sleep(seconds)
@@ -23,7 +23,7 @@ async def work(endpoint: str, name: bytes, seconds: float) -> None:
 
 
 async def main() -> None:
-    """Count who has done how much."""
+    """Count the tasks that each worker completes."""
     async with AsyncPipeline("tcp://127.0.0.1:*") as pipeline:
         speeds = {b"quick": 0.01, b"steady": 0.02, b"slow": 0.04}
         workers = [asyncio.create_task(work(pipeline.endpoint(), *speed)) for speed in speeds.items()]

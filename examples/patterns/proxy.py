@@ -1,4 +1,4 @@
-"""Two servers and three clients that know nothing but the proxy's address.
+"""Two servers and a client that know only the proxy's addresses.
 
 python examples/patterns/proxy.py
 """
@@ -23,7 +23,7 @@ async def serve(context: zmq.asyncio.Context, endpoint: str, name: str) -> None:
 
 
 async def main() -> None:
-    """Ask six times."""
+    """Send six requests through the proxy."""
     with zmq.asyncio.Context() as context:
         async with AsyncRequestProxy("tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as proxy:
             servers = [asyncio.create_task(serve(context, proxy.endpoint("servers"), name)) for name in ("one", "two")]

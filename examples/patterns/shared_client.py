@@ -1,4 +1,4 @@
-"""Ten threads that ask a server over one connection.
+"""Ten threads send requests over one connection.
 
 python examples/patterns/shared_client.py
 """
@@ -12,7 +12,7 @@ from zmesh.patterns import ParanoidPirateQueue, ParanoidPirateWorker, SharedClie
 
 
 def main() -> None:
-    """Print what each thread was answered."""
+    """Print the reply to each thread's request."""
     with (
         ParanoidPirateQueue("tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as queue,
         ParanoidPirateWorker(queue.endpoint("workers")) as worker,

@@ -14,7 +14,7 @@ from zmesh.patterns import AsyncSnailPublisher, SnailSubscriber, TooSlow
 
 
 def act_on_prices(endpoint: str) -> None:
-    """Work that is too slow."""
+    """Process prices more slowly than they arrive."""
     with SnailSubscriber(endpoint, topics=[b"price."], max_delay_s=0.5) as subscriber:
         try:
             while message := subscriber.next():

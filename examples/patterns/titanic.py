@@ -13,12 +13,11 @@ from zmesh.patterns import AsyncMajordomoBroker, AsyncMajordomoWorker, AsyncTita
 
 
 async def shout(frames: list[bytes]) -> bytes:
-    """The work."""
     return frames[0].upper()
 
 
 async def main(file: Path) -> None:
-    """Leave a request, start its worker, fetch the answer."""
+    """Submit a request, start its worker, and fetch the reply."""
     async with (
         AsyncMajordomoBroker("tcp://127.0.0.1:*") as broker,
         AsyncTitanicServer(broker.endpoint(), file, retry_s=0.2),

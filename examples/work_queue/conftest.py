@@ -1,3 +1,3 @@
-"""Switches the simulator on for the tests beside it."""
+"""Enables the simulator for the tests in this directory."""
 
 pytest_plugins = ["zmesh.testing.plugin"]

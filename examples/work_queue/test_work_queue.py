@@ -1,4 +1,4 @@
-"""Finds the bug of ``HastyQueue`` by a seed, and holds for ``CarefulQueue``: the same code as for real, simulated.
+"""Runs the unmodified queue code in the simulator, which finds the bug in ``HastyQueue`` and none in ``CarefulQueue``.
 
 cd examples/work_queue
 pytest -k HastyQueue         # fails, and says how to see a failure again
@@ -48,7 +48,7 @@ class Shop:
 @pytest.mark.parametrize("kind", [HastyQueue, CarefulQueue])
 @pytest.mark.simulated(seeds=30)
 async def test_every_job_is_done_once(simulation: Simulation, heal: Callable[[], None], kind: type[HastyQueue]) -> None:
-    """Whatever befalls them: the seed draws which of them are paused or cut off, when, and for how long."""
+    """The seed determines which hosts are paused or partitioned, when, and for how long."""
     shop = Shop(simulation, kind(JOBS))
     simulation.chaos(FAULTS, for_s=20.0)
     await asyncio.sleep(20.0)
@@ -61,7 +61,7 @@ async def test_every_job_is_done_once(simulation: Simulation, heal: Callable[[],
 async def test_a_worker_that_is_cut_off_is_not_waited_for(
     simulation: Simulation, cut: Callable[..., None], heal: Callable[[], None]
 ) -> None:
-    """Faults by hand."""
+    """This test injects a specific fault instead of random faults."""
     shop = Shop(simulation, CarefulQueue(JOBS))
     await simulation.until(lambda: shop.done, within_s=5.0)
     cut("worker2")

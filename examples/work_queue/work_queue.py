@@ -1,12 +1,11 @@
-"""A queue of jobs on one node, workers on others. It works, until an answer comes too late.
+"""A job queue on one node, and workers on others. A late reply exposes a bug in the naive queue.
 
     python examples/work_queue/work_queue.py queue 5        # in one terminal: five jobs
     python examples/work_queue/work_queue.py worker 2       # in others: a worker, as agent 2, 3, ...
 
-Every job must be done once. ``HastyQueue`` hands out a job and forgets it. A worker that was paused or cut off for a
-second no longer waits for the answer: it is dropped, the worker asks for the next job, and nobody does this one.
-``test_work_queue.py`` finds a seed where that happens. ``CarefulQueue`` remembers which job each worker has, until the
-worker reports that it is done.
+Every job must be done once. ``HastyQueue`` hands out a job and forgets it. If a worker is paused or partitioned for a
+second, its request times out, the late reply is dropped, and the job in that reply is lost. ``test_work_queue.py``
+finds a seed where that happens. ``CarefulQueue`` remembers each worker's job until the worker reports it as done.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 import zmesh
 
 QUEUE = 1
-PATIENCE_S = 0.5  # with the queue, before it is asked again
+REQUEST_TIMEOUT_S = 0.5
 PAUSE_S = 0.2
 
 
@@ -30,48 +29,48 @@ class HastyQueue:
         self.waiting = deque(jobs)
 
     def handle(self, message: zmesh.AgentMessage) -> bytes:
-        """``take`` is answered with a job, or with nothing if there is none; ``done JOB`` with nothing."""
+        """Handle the requests ``take`` and ``done JOB``."""
         word, _, job = message.payload.partition(b" ")
         return self.take(message.from_agent) if word == b"take" else self.done(message.from_agent, job)
 
     def take(self, worker: int) -> bytes:
-        """A job for this worker."""
+        """Return the next job, or empty bytes if no job is left."""
         return self.waiting.popleft() if self.waiting else b""
 
     def done(self, worker: int, job: bytes) -> bytes:
-        """It has done that job."""
+        """Acknowledge that the worker has finished the job."""
         return b""
 
 
 class CarefulQueue(HastyQueue):
-    """Gives a worker that asks again the job that it was given, until that is done."""
+    """Keeps giving a worker the same job until the worker reports it as done."""
 
     def __init__(self, jobs: Iterable[bytes]) -> None:
         super().__init__(jobs)
         self.given: dict[int, bytes] = {}
 
     def take(self, worker: int) -> bytes:
-        """The job it has, or a new one."""
+        """Return the worker's unfinished job, or assign a new job."""
         if worker not in self.given and self.waiting:
             self.given[worker] = self.waiting.popleft()
         return self.given.get(worker, b"")
 
     def done(self, worker: int, job: bytes) -> bytes:
-        """It may have the next; told a second time, nothing changes."""
+        """Mark the job as finished. A duplicate report has no effect."""
         if self.given.get(worker) == job:
             del self.given[worker]
         return b""
 
 
 async def serve(network: zmesh.AgentNetwork, queue: HastyQueue) -> None:
-    """Be the node of the queue."""
+    """Run the queue's node."""
     async with network:
         await network.register_agent(QUEUE, ["queue"], handler=queue.handle)
         await asyncio.Event().wait()
 
 
 async def work(network: zmesh.AgentNetwork, worker: int, do: Callable[[bytes], Awaitable[None]]) -> None:
-    """Be the node of a worker."""
+    """Run a worker's node, which takes and processes jobs forever."""
     async with network:
         agent = await network.register_agent(worker)
         while True:
@@ -87,13 +86,13 @@ async def ask(agent: zmesh.Agent, question: bytes) -> bytes:
     """Ask the queue until it answers."""
     while True:
         try:
-            return (await agent.request(QUEUE, question, timeout_s=PATIENCE_S)).payload
+            return (await agent.request(QUEUE, question, timeout_s=REQUEST_TIMEOUT_S)).payload
         except (zmesh.RequestTimeout, zmesh.PeerLost, zmesh.UnknownAgent):
             await asyncio.sleep(PAUSE_S)
 
 
 async def main(role: str, number: int) -> None:
-    """Either of the two, for real."""
+    """Run the queue or a worker on a real network."""
 
     async def do(job: bytes) -> None:
         print(f"worker {number} does {job.decode()}", flush=True)
