@@ -1,9 +1,12 @@
 """One worker dispatches a function's jobs, and nothing that happens to it keeps the others waiting for long."""
 
 import asyncio
+import threading
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 
+import msgspec
 import pytest
 
 import zmesh
@@ -15,7 +18,7 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh
 from zmesh import JobState
 from zmesh.coordinator.coordination import processes_of
-from zmesh.functions.jobs.dispatch.messages import Demand, DispatchChannel
+from zmesh.functions.jobs.dispatch.messages import Demand, DispatchChannel, Supply
 from zmesh.functions.jobs.records import JobKeys
 from zmesh.node.network import node_of
 from zmesh.state.channel import Service
@@ -25,13 +28,13 @@ directed_for_minutes = partial(directed, longest_s=400.0)
 
 
 class Work:
-    """A function with one slot, which notes where its jobs start and are cancelled."""
+    """A function that notes where its jobs start and are cancelled."""
 
-    def __init__(self, **options):
+    def __init__(self, concurrency=1, **options):
         self.started = []
         self.cancelled = []
 
-        @zmesh.function(durable=True, concurrency=1, **options)
+        @zmesh.function(durable=True, concurrency=concurrency, **options)
         async def work(context: zmesh.Context, seconds: float | None = 0) -> str:
             self.started.append(context.network.node_id)
             try:
@@ -163,6 +166,34 @@ async def test_job_waits_for_only_one_of_several_stalled_workers(mesh):
 
 
 @computes
+@directed
+async def test_offers_are_buffered_only_while_eight_workers_are_claiming(mesh):
+    work = Work(concurrency=32)
+    store, a, *_ = await workers_of(mesh, work.function, "abcdefghij")
+
+    async def spawn_many(count):
+        for _ in range(count):
+            await store.network.remote(work.function).spawn()
+
+    await asyncio.gather(*(store.call(spawn_many, 1) for _ in range(20)))
+    await asyncio.sleep(0.05)
+    assert sorted(work.started) == sorted(2 * "abcdefghij")
+    await asyncio.sleep(0.3)
+    for _ in range(2):
+        work.started.clear()
+        async with tapped(a) as sent:
+            with mesh.paused(*"bcdefghi"):
+                await store.call(spawn_many, 30)
+                await asyncio.sleep(0.27)
+                assert sorted(work.started) == sorted(3 * "aj")
+        to_last = [payload for node_id, service, payload in sent if (node_id, service) == ("j", Service.JOBS)]
+        supplies = [msgspec.msgpack.decode(each, type=tuple[str, str, str, Supply])[-1] for each in to_last]
+        assert max(len(supply.offers) for supply in supplies) >= 2
+        await asyncio.sleep(0.3)
+        assert len(work.started) == 30
+
+
+@computes
 @pytest.mark.parametrize(("fault", "within_s"), [("none", 0.1), ("lost messages", 1.5), ("kill", 3), ("pause", 3)])
 @directed
 async def test_worker_learns_of_a_cancellation_and_an_answer(mesh, fault, within_s):
@@ -275,21 +306,57 @@ async def test_worker_with_other_limits_applies_its_own(mesh):
 
 
 @computes
+@pytest.mark.parametrize("size", [0, 600_000])
 @directed
-async def test_concurrency_key_holds_for_arguments_that_the_dispatcher_cannot_decode(mesh):
+async def test_concurrency_key_holds_for_arguments_that_the_dispatcher_cannot_decode(mesh, size):
     @zmesh.function(durable=True, name="work", concurrency_key="customer")
     async def old(customer: str) -> None: ...
 
     @zmesh.function(durable=True, name="work", concurrency_key="customer")
-    async def new(customer: int) -> float:
+    async def new(customer: int, data: bytes) -> float:
         await asyncio.sleep(1.0)
         return mesh.now
 
     store, _ = await workers_of(mesh, old, "a")
     await serve(store, new)
-    jobs = [await spawn(store, new, customer) for customer in (7, 7, 7, 8)]
+    jobs = [await spawn(store, new, customer, bytes(size)) for customer in (7, 7, 7, 8)]
     ends = sorted([await store.call(job.result) for job in jobs])
     assert [round(end - ends[0]) for end in ends] == [0, 0, 1, 2]
+
+
+validator_may_return = threading.Event()
+
+
+@dataclass
+class Order:
+    customer: str
+
+    def __post_init__(self):
+        if self.customer == "hangs":
+            assert validator_may_return.wait(PATIENCE_S)
+        elif self.customer == "needs the loop":
+            asyncio.get_running_loop()
+
+
+@pytest.mark.system
+def test_validator_that_hangs_while_its_key_is_computed_delays_only_its_own_job(tmp_path):
+    @zmesh.function(durable=True, concurrency_key="order.customer")
+    async def work(order: Order) -> bool:
+        return validator_may_return.is_set()
+
+    async def main():
+        async with Mesh(tmp_path) as mesh, asyncio.timeout(PATIENCE_S):
+            node = await mesh.node("a")
+            orders = Order("hangs"), Order("plain"), Order("needs the loop")
+            hung, *others = [await node.remote(work).spawn(order) for order in orders]
+            validator_may_return.clear()
+            await node.serve(work)
+            assert [await job.result() for job in others] == [False, False]
+            validator_may_return.set()
+            assert await hung.result()
+
+    validator_may_return.set()
+    asyncio.run(main())
 
 
 @computes

@@ -16,10 +16,17 @@ from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog
 from zmesh.state.protocol.kv_store import KeyValue
 
-LOAD_BATCH: Final = 2000  # jobs that are loaded without yielding to the event loop
-OFFER_S: Final = 1.0  # until a job that was not claimed is offered again
-MAX_OFFER_S: Final = 2.0  # with a long ``least_wait_s``; an early expiry only costs a failed claim
-ACTIVE_S: Final = 0.5  # For so long after a change, the queue does not count as idle.
+# Loading the queue yields to the event loop after this many jobs.
+LOAD_BATCH: Final = 2000
+# A job that was not claimed within this time is offered again. The setting ``least_wait_s`` can raise the time, but
+# only up to the maximum, because an offer that expires too early costs no more than a failed claim.
+OFFER_S: Final = 1.0
+MAX_OFFER_S: Final = 2.0
+# The queue does not count as idle for this long after a change.
+ACTIVE_S: Final = 0.5
+# While this many workers have yet to claim what they were offered, further offers are buffered, at most for this time.
+MAX_CLAIMING_WORKERS: Final = 8
+MAX_BUFFER_S: Final = 0.25
 
 
 class _Session:
@@ -28,10 +35,12 @@ class _Session:
     def __init__(self, worker: str, number: int) -> None:
         self.worker = worker
         self.demand = Demand(number)
-        self.supply = Supply(number, 1)  # the next message
+        # Offers and news collect in this message until it is sent.
+        self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        self.skipped = deque[str]()  # those of ``ReadyQueue.skipped`` that this worker can run
+        # No worker with a free slot could run these jobs, but this worker can when it has one.
+        self.skipped = deque[str]()
 
 
 class _OpenOffer(NamedTuple):
@@ -45,6 +54,10 @@ class JobDispatcher:
 
     An offer is only advice: the worker's claim checks the job and the limits in the store. So the dispatcher stores
     nothing, and a second dispatcher or an outdated offer costs a failed claim at worst.
+
+    Waking a worker costs several times as much as a short job. So when jobs arrive faster than workers claim them,
+    offers are buffered, as in Nagle's algorithm, and each worker claims several jobs at once. Buffering does not change
+    which worker gets which job.
     """
 
     def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
@@ -59,10 +72,17 @@ class JobDispatcher:
         self._loaded = asyncio.Event()
         self._revision = 0
         self._changed_at = 0.0
-        self._sessions: dict[str, _Session] = {}  # by worker
-        self._available = OrderedDict[_Session, None]()  # those that accept an offer, the next one first
-        self._unsent: dict[_Session, None] = {}  # those whose next message is due
-        self._offers: dict[str, _OpenOffer] = {}  # by the id of the job, the oldest first
+        self._sessions: dict[str, _Session] = {}
+        # These workers have a free slot. The first one gets the next offer.
+        self._available = OrderedDict[_Session, None]()
+        # These workers get a message at the end of ``_dispatch``.
+        self._unsent: dict[_Session, None] = {}
+        # A worker with new offers is "buffered" until they are sent, and then "claiming" until one of them ends.
+        self._buffered = OrderedDict[_Session, None]()
+        self._claiming: set[_Session] = set()
+        self._flush_timer: asyncio.TimerHandle | None = None
+        # The open offers are indexed by job id, and the oldest comes first.
+        self._offers: dict[str, _OpenOffer] = {}
         self._offer_s = min(context.store.runtime.with_min_wait(OFFER_S), MAX_OFFER_S)
         self._has_offers = asyncio.Event()
 
@@ -73,6 +93,7 @@ class JobDispatcher:
             await race(watch, self._queue.run(self._loaded), self._dispatch_loop(), self._expiry_loop())
         finally:
             self._loaded.clear()
+            self._buffered.clear()
             self._watchdog.update_declined({})
 
     # -- the store -----------------------------------------------------------------------------------------------------
@@ -129,7 +150,7 @@ class JobDispatcher:
         if known is not None and known.mod_revision >= entry.mod_revision:
             return
         if job_id in self._offers:
-            queue.release(self._offers.pop(job_id).offer)
+            self._end_offer(job_id)
         session = self._holder_of(job_id)
         was_declined = job_id in queue.declined
         record = queue.update_job(job_id, entry)
@@ -165,19 +186,20 @@ class JobDispatcher:
             if job_id in self._offers and self._offers[job_id].session is session:
                 self._withdraw(job_id, concurrency_key)
         self._set_limit(session, demand.limit)
+        self._unsent[session] = None
         self._dispatch()
 
     def _end_session(self, session: _Session) -> None:
         del self._sessions[session.worker]
         self._available.pop(session, None)
         self._unsent.pop(session, None)
+        self._buffered.pop(session, None)
         self._requeue(self._queue.dropped.pop(session.worker, ()))
         for job_id in [job_id for job_id, each in reversed(self._offers.items()) if each.session is session]:
             self._withdraw(job_id)
 
     def _set_limit(self, session: _Session, limit: int) -> None:
         session.limit = limit
-        self._unsent[session] = None
         if limit > session.offered:
             self._available[session] = None
         else:
@@ -191,6 +213,9 @@ class JobDispatcher:
         queue = self._queue
         supply = session.supply
         session.supply = Supply(supply.session, supply.number + 1)
+        self._buffered.pop(session, None)
+        if supply.offers:
+            self._claiming.add(session)
         supply.demand = session.demand.number
         supply.limit = session.limit
         supply.queued = queue.length
@@ -218,10 +243,22 @@ class JobDispatcher:
             self._offer_skipped_jobs()
             while self._available and self._ready and self._queue.has_permit:
                 self._offer_or_skip(self._ready.pop())
-        if self._name in self._sessions:  # The dispatcher's own worker sends no probes.
+        # The dispatcher's own worker never asks for the state of the queue, so it gets a message every time.
+        if self._name in self._sessions:
             self._unsent[self._sessions[self._name]] = None
         while self._unsent:
             self._send(self._unsent.popitem()[0])
+        while self._buffered and len(self._claiming) < MAX_CLAIMING_WORKERS:
+            self._send(next(iter(self._buffered)))
+        if self._buffered and self._flush_timer is None:
+            self._flush_timer = self._loop.call_later(MAX_BUFFER_S, self._flush_buffered)
+
+    def _flush_buffered(self) -> None:
+        self._flush_timer = None
+        while self._buffered:
+            self._send(next(iter(self._buffered)))
+        # Workers that are stalled or far away must not delay the next offers as well.
+        self._claiming.clear()
 
     def _offer_skipped_jobs(self) -> None:
         for session in [session for session in self._available if session.skipped]:
@@ -240,6 +277,7 @@ class JobDispatcher:
                 self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_s)
                 self._has_offers.set()
                 session.supply.offers.append(offer)
+                self._buffered[session] = None
                 session.offered += 1
                 self._available.move_to_end(session)
                 self._set_limit(session, session.limit)
@@ -252,8 +290,13 @@ class JobDispatcher:
     def _can_run(self, session: _Session, job_id: str) -> bool:
         return job_id not in session.demand.deferred and self._queue.may_claim(session.worker, job_id)
 
+    def _end_offer(self, job_id: str, concurrency_key: str = "") -> None:
+        ended = self._offers.pop(job_id)
+        self._claiming.discard(ended.session)
+        self._queue.release(ended.offer, concurrency_key)
+
     def _withdraw(self, job_id: str, concurrency_key: str = "") -> None:
-        self._queue.release(self._offers.pop(job_id).offer, concurrency_key)
+        self._end_offer(job_id, concurrency_key)
         self._queue.requeue(job_id, at_front=True)
 
     def _requeue(self, job_ids: Sequence[str]) -> None:
@@ -274,4 +317,5 @@ class JobDispatcher:
                 # All workers must ask again, or the job could wait for one stalled worker after another.
                 for session in list(self._available):
                     self._set_limit(session, session.offered)
+                    self._unsent[session] = None
                 self._dispatch()

@@ -39,7 +39,7 @@ class JobQueue:
         self._scheduler = Scheduler(settings.fingerprint, store, settings.cron, self.jobs)
         self._key_limiter: KeyLimiter | None = None
         if settings.key_limit is not None:
-            self._key_limiter = KeyLimiter(store, context.server.signature, settings.key_limit, self.ready)
+            self._key_limiter = KeyLimiter(store, context.server, settings.key_limit, self.ready)
         self._rate_limiter: RateLimiter | None = None
         if settings.rate_limit is not None:
             self._rate_limiter = RateLimiter(store, settings.rate_limit, self.workers, self.ready.wakeup)

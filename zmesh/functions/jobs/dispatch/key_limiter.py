@@ -5,25 +5,35 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, insort
 from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, NoReturn
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import InvalidArguments
 from zmesh.functions.jobs.dispatch.ready_queue import ReadyQueue
 from zmesh.functions.jobs.records import JobRecord, page_at
 from zmesh.functions.jobs.replay.arguments import fix_arguments
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.server import FunctionServer
 from zmesh.functions.signatures import Signature
+from zmesh.functions.thread_pool import ThreadPool
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-GATE_DIGITS: Final = 2  # of a key's hash: 256 gates, which never need to be deleted
-SLOW_KEY_S: Final = 0.002  # After a user's validator has taken longer, the dispatcher gets this much time for offers.
-STALLED_KEY_S: Final = 600.0  # for how long the same jobs may keep others waiting without an incident
+# The first hexadecimal digits of a key select its gate. There are only 256 gates, so none ever needs to be deleted.
+GATE_DIGITS: Final = 2
+# Later jobs overtake a job whose key takes longer than this to compute.
+SLOW_KEY_S: Final = 1.0
+KEY_THREADS: Final = 32
+# An incident begins when the holders of a key have kept other jobs waiting for this long.
+STALLED_KEY_S: Final = 600.0
+
+_KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
 
 
 class _FreeJob(NamedTuple):
@@ -33,7 +43,8 @@ class _FreeJob(NamedTuple):
     revision: int
     job_id: str
     uid: str
-    at_front: bool  # of the ready queue
+    # The job enters the ready queue at its front.
+    at_front: bool
 
 
 class _KeyGroup:
@@ -42,50 +53,58 @@ class _KeyGroup:
     __slots__ = ("admitted", "holders", "waiting")
 
     def __init__(self) -> None:
-        self.holders = Counter[str]()  # by id: the job's record counts once, and so does each of its attempts
-        self.waiting: list[_FreeJob] = []  # sorted
-        self.admitted: dict[str, _FreeJob] = {}  # the first of those, which were put into the ready queue
+        # A job's id is counted once for its record, and once for each of its running attempts.
+        self.holders = Counter[str]()
+        # The waiting jobs are sorted. Those that the key has room for are also admitted to the ready queue.
+        self.waiting: list[_FreeJob] = []
+        self.admitted: dict[str, _FreeJob] = {}
 
 
 class KeyLimiter:
-    """Stands before the ready queue, and admits a job only while its key is below the limit.
+    """Admits a job to the ready queue only while its key is below the limit.
 
     A job holds its key from its first claim until it ends: the claim writes the key into the job's record, and the
-    dispatcher counts those records. A claim also increments a counter, the key's *gate*, on the condition that fewer
-    claims have passed the gate since the dispatcher's view than the key had room for. So a stale view cannot exceed the
-    limit, and ending a job needs no write that a crash could omit.
+    dispatcher counts those records. A claim also increments a counter, the key's *gate*. If the dispatcher saw room for
+    N more jobs, the claim succeeds only if the counter has grown by less than N since then. So a stale view cannot
+    exceed the limit, and ending a job needs no write that a crash could omit.
 
     A thread can outlive a job that was cancelled or has timed out. Each attempt therefore also has a *hold* under its
     worker's lease, which the worker deletes when the attempt's last thread has ended.
     """
 
-    def __init__(self, store: JobStore, signature: Signature, limit: KeyLimit, ready: ReadyQueue) -> None:
+    def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
         self._store = store
-        self._signature = signature
+        self._signature = server.signature
+        # Computing a key runs user code. In threads of its own, that code can delay only the job that it belongs to.
+        self._threads = ThreadPool(server.threads.loop, "concurrency keys", KEY_THREADS, server.threads.network)
         self._limit = limit
         self._ready = ready
-        self._groups: dict[str, _KeyGroup] = {}  # by key
-        self._gates: dict[str, int] = {}  # the version of each
+        self._groups: dict[str, _KeyGroup] = {}
+        self._gate_versions: dict[str, int] = {}
         self._stalls = _StalledKeys(store)
         self._wakeup = asyncio.Event()
 
-        # By the id of a job.
-        self._keys: dict[str, tuple[str, str]] = {}  # its uid, and the key of its arguments
-        self._held_keys: dict[str, str] = {}  # the key in its record
-        self._holds: dict[str, dict[str, None]] = {}  # the names of its holds in the store
-        # A free job is in one of these three, unless it goes straight to the ready queue.
-        self._unread: OrderedDict[str, _FreeJob] = OrderedDict()  # its key is not known yet
-        self._waiting: dict[str, _FreeJob] = {}  # it is in its key's group
-        self._behind_hold: dict[str, _FreeJob] = {}  # an earlier attempt is still running
+        # All of these dictionaries are indexed by job id.
+        # Each computed key is stored as (uid, key), because a later job can reuse the id.
+        self._keys: dict[str, tuple[str, str]] = {}
+        # These are the keys in the jobs' records, and the names of the jobs' holds in the store.
+        self._held_keys: dict[str, str] = {}
+        self._holds: dict[str, dict[str, None]] = {}
+        # A free job waits for its arguments to be read, then for its key to be computed, and then for room.
+        self._unread: OrderedDict[str, _FreeJob] = OrderedDict()
+        self._computing: dict[str, _FreeJob] = {}
+        self._waiting: dict[str, _FreeJob] = {}
+        # An earlier attempt of each of these jobs is still running.
+        self._behind_hold: dict[str, _FreeJob] = {}
 
     @property
     def is_reading(self) -> bool:
-        return bool(self._unread)
+        return bool(self._unread or self._computing)
 
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
-        """A job has changed, or with None has ended. If it is free, ``add`` must follow."""
+        """Apply a job's new record, which is None if the job has ended. If the job is free, call ``add`` next."""
         earlier_key = self._held_keys.pop(job_id, "")
         if record is not None and record.concurrency_key:
             self._held_keys[job_id] = record.concurrency_key
@@ -101,7 +120,7 @@ class KeyLimiter:
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_gate(self, entry: KeyValue) -> None:
-        self._gates[entry.key] = entry.version
+        self._gate_versions[entry.key] = entry.version
 
     def update_hold(self, entry: KeyValue) -> None:
         name, _, job_id = entry.key.removeprefix(self._store.keys.hold).partition("/")
@@ -121,15 +140,15 @@ class KeyLimiter:
     # -- offering ------------------------------------------------------------------------------------------------------
 
     def terms_of(self, job_id: str) -> tuple[str, int]:
-        """The ``concurrency_key`` and the ``gate_below`` of a ready job's offer."""
+        """Return a ready job's key, and the gate version below which its claim may succeed (0 for no condition)."""
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
         if not key or job_id in self._held_keys:
             return key, 0
         room = self._limit.jobs - len(self._groups[key].holders)
-        return key, self._gates.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
+        return key, self._gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
 
     def learn(self, job_id: str, key: str) -> None:
-        """Take a key that another worker has computed. ``add`` must follow."""
+        """Store a key that another worker has computed for a job. Call ``add`` next."""
         if job_id in self._keys:
             self._withdraw(job_id)
             self._keys[job_id] = self._keys[job_id][0], key
@@ -145,7 +164,8 @@ class KeyLimiter:
         elif uid != job.uid:
             self._unread[job.job_id] = job
             self._wakeup.set()
-        elif not key:  # its execution reports why the arguments are invalid
+        elif not key:
+            # The key could not be computed here. The worker tries again, or reports why the arguments are invalid.
             self._admit(job)
         else:
             self._waiting[job.job_id] = job
@@ -154,6 +174,7 @@ class KeyLimiter:
 
     def _withdraw(self, job_id: str) -> None:
         self._unread.pop(job_id, None)
+        self._computing.pop(job_id, None)
         self._behind_hold.pop(job_id, None)
         job = self._waiting.pop(job_id, None)
         if job is not None:
@@ -176,7 +197,7 @@ class KeyLimiter:
         return self._groups[key]
 
     def _refill(self, key: str) -> None:
-        """Have exactly those jobs of a key in the ready queue that it has room for."""
+        """Admit as many of a key's waiting jobs as its limit allows, and remove the others from the ready queue."""
         group = self._groups[key]
         room = max(0, self._limit.jobs - len(group.holders))
         admitted = {job.job_id: job for job in group.waiting[:room]}
@@ -200,7 +221,7 @@ class KeyLimiter:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     async def run(self) -> NoReturn:
-        """Read the keys of new jobs. Raises ``Refused``, and ``PeerLost``."""
+        """Read the keys of new jobs. Raises ``Refused`` and ``PeerLost``."""
         try:
             while True:
                 await self._wakeup.wait()
@@ -209,6 +230,8 @@ class KeyLimiter:
                     await self._read_keys()
                     self._wakeup.set()
         finally:
+            self._computing.clear()
+            self._threads.close()
             self._stalls.close()
 
     async def _read_keys(self) -> None:
@@ -216,33 +239,48 @@ class KeyLimiter:
         jobs = list(islice(self._unread.values(), MAX_TXN_OPERATIONS))
         reads = tuple(Get(self._store.keys.data_by_uid(job.uid) + JOB_ARGUMENTS) for job in jobs)
         done = await retry_until_available(self._store.strong.read, reads, STORE_TIMEOUT_S)
+        futures: dict[_FreeJob, _KeyFuture] = {}
+        loaded_bytes = 0
         for index, job in enumerate(jobs):
             page = page_at(done, index)
-            if page.more and not page.items:  # the reply was full
-                return
-            items = await load_all(self._store.strong, page.items)
+            is_reply_full = page.more and not page.items
+            if is_reply_full or loaded_bytes > MAX_VALUE_BYTES:
+                break
+            stored = await load_all(self._store.strong, page.items)
+            loaded_bytes += sum(len(entry.value) for entry in stored)
             if self._unread.get(job.job_id) is job:
-                del self._unread[job.job_id]
-                began = self._store.runtime.clock()
-                key = concurrency_key_of(self._signature, self._limit, items[0] if items else None)
-                self._keys[job.job_id] = job.uid, key
-                self._place(job)
-                if self._store.runtime.clock() - began > SLOW_KEY_S:
-                    await asyncio.sleep(SLOW_KEY_S)
+                self._computing[job.job_id] = self._unread.pop(job.job_id)
+                futures[job] = self._threads.run(partial(compute_key, self._signature, self._limit, stored)).future
+        if futures:
+            await self._place_in_order(futures)
+
+    async def _place_in_order(self, futures: dict[_FreeJob, _KeyFuture]) -> None:
+        # Jobs that are placed together are offered by priority, so first wait for the whole batch.
+        await asyncio.wait(futures.values(), timeout=SLOW_KEY_S)
+        for job, future in futures.items():
+            if not future.done():
+                await asyncio.wait([future], timeout=SLOW_KEY_S)
+            if future.done():
+                self._place_computed(job, future)
+            else:
+                future.add_done_callback(partial(self._place_computed, job))
+
+    def _place_computed(self, job: _FreeJob, future: _KeyFuture) -> None:
+        if self._computing.get(job.job_id) is job:
+            del self._computing[job.job_id]
+            key, error = future.result()
+            self._keys[job.job_id] = job.uid, key if error is None else ""
+            self._place(job)
 
 
-def concurrency_key_of(signature: Signature, limit: KeyLimit, stored: KeyValue | None) -> str:
-    """The key for a job's stored arguments; "" if this worker's code cannot run the job."""
-    if stored is None:
+def compute_key(signature: Signature, limit: KeyLimit, stored: Sequence[KeyValue]) -> str:
+    """Return the concurrency key for a job's stored arguments, or "" if the job has been deleted.
+
+    This runs the user's validators and properties, so it can block, and can raise any exception.
+    """
+    if not stored:
         return ""
-    try:
-        arguments = fix_arguments(signature, caller_of(stored.value)[1], None).values
-        return limit.key_of(arguments)
-    except InvalidArguments:
-        return ""
-    except Exception:  # noqa: BLE001  # A user's validator or property can raise anything.
-        # Jobs without a usable key share one, so that no limit is exceeded.
-        return limit.key_of({})
+    return limit.key_of(fix_arguments(signature, caller_of(stored[0].value)[1], None).values)
 
 
 class _StalledKeys:
@@ -252,7 +290,8 @@ class _StalledKeys:
         self._function = store.function
         self._incidents = store.runtime.incidents
         self._loop = asyncio.get_running_loop()
-        self._full: OrderedDict[str, tuple[float, str]] = OrderedDict()  # by key: since when, and a holder
+        # Each key that is at its limit maps to the time since when jobs have waited, and to the id of one holder.
+        self._full: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._reported_key = ""
         self._timer: asyncio.TimerHandle | None = None
 

@@ -14,20 +14,22 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-MAX_STARTUP_COOLDOWN_S: Final = 60.0  # beyond this, a new dispatcher trusts the wall clock
+# A new dispatcher waits out at least this much of a cooldown. For the rest, it trusts the permit's wall-clock time.
+MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
 class RatePermit(Struct, array_like=True, frozen=True):
     """The stored value of a permit."""
 
-    worker: str = ""  # has claimed a job with it, and may not have started that job yet
+    # This worker has claimed a job with the permit, and may not have started the job yet.
+    worker: str = ""
     written_ms: int = 0
 
 
 class RateLimiter:
     """Lets a job be offered only with a permit that has cooled down.
 
-    The limit is divided among one permit for each start per second. A permit is a key, which the claim's transaction
+    A limit of N starts per second has N permits. A permit is a key in the store, which the claim's transaction
     takes, and which the worker returns once the job has started. A dispatcher measures the cooldown on its monotonic
     clock, from when it sees the permit returned or its holder gone. Neither a wrong wall clock nor a delayed message
     can therefore shorten a cooldown.
@@ -40,7 +42,7 @@ class RateLimiter:
         self._wakeup = wakeup
         self._loop = asyncio.get_running_loop()
         self._cooldowns_s = {f"{store.keys.permit}{number}": each for number, each in enumerate(cooldowns_s(limit))}
-        # All by the key of a permit.
+        # These dictionaries are indexed by the permit's key.
         self._revisions = dict.fromkeys(self._cooldowns_s, 0)
         self._free = dict.fromkeys(self._cooldowns_s)
         self._holders: dict[str, str] = {}
@@ -51,13 +53,13 @@ class RateLimiter:
         return bool(self._free)
 
     def reserve(self) -> tuple[int, int]:
-        """The number and the revision of a free permit. This needs ``has_permit``, and ``release`` must follow."""
+        """Reserve a free permit until ``release``, and return its number and revision. Check ``has_permit`` first."""
         key = next(iter(self._free))
         del self._free[key]
         return int(key.removeprefix(self._store.keys.permit)), self._revisions[key]
 
     def release(self, number: int, revision: int) -> None:
-        """The offer with this permit is over. If a claim has taken the permit, ``update`` reports that."""
+        """Free a reserved permit when its offer ends, unless a claim has taken the permit meanwhile."""
         key = f"{self._store.keys.permit}{number}"
         if self._revisions[key] == revision:
             self._free[key] = None
@@ -80,7 +82,8 @@ class RateLimiter:
             self._holders[key] = permit.worker
             return
         cooldown_s = self._cooldowns_s[key]
-        if is_initial:  # or a worker that restarts daily would never start a job at one per day
+        if is_initial:
+            # Deduct the permit's age. Otherwise, daily restarts would block a limit of one job per day forever.
             age_s = (self._store.runtime.wall_ms() - permit.written_ms) / 1000
             cooldown_s = min(cooldown_s, max(cooldown_s - age_s, MAX_STARTUP_COOLDOWN_S))
         self._cool_down(key, cooldown_s)
@@ -105,7 +108,7 @@ class RateLimiter:
 
 
 def cooldowns_s(limit: StartRate) -> list[float]:
-    """One for each permit. They are at least a second, so that the store's latency hardly lowers the rate."""
+    """Return each permit's cooldown. It is at least a second, so that the store's latency hardly lowers the rate."""
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)
     return [limit.period_s / (share + 1 if number < remainder else share) for number in range(permits)]

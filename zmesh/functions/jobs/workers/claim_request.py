@@ -10,8 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import LeaseGone, MinorityPartition
-from zmesh.functions.jobs.dispatch.key_limiter import concurrency_key_of
+from zmesh.errors import InvalidArguments, LeaseGone, MinorityPartition
+from zmesh.functions.jobs.dispatch.key_limiter import compute_key
 from zmesh.functions.jobs.dispatch.messages import Offer
 from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
@@ -74,7 +74,14 @@ class ClaimRequest:
             return ""
         key = self._keys.data(self._queued) + JOB_ARGUMENTS
         stored = await retry_until_available(self._strong.value, key, STORE_TIMEOUT_S)
-        return concurrency_key_of(self._context.server.signature, limit, stored)
+        arguments = await load_all(self._strong, [] if stored is None else [stored])
+        try:
+            return compute_key(self._context.server.signature, limit, arguments)
+        except InvalidArguments:
+            return ""
+        except Exception:  # noqa: BLE001  # A user's validator or property can raise anything.
+            # Jobs without a usable key share one, so that no limit is exceeded.
+            return limit.key_of({})
 
     async def write(self) -> JobRecord | None:
         """Returns the job's new record, or None if this worker must not run it. Raises the store's errors."""
