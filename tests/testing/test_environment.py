@@ -23,8 +23,9 @@ from zmesh import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.messaging.links import link
-from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.links import link_table
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.session import ReceiveSession, Verdict
 from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
@@ -193,7 +194,7 @@ def test_it_is_not_where_sessions_are_numbered_by_the_clock(monkeypatch: pytest.
         def __init__(self, table: LinkTable, node_id: str, incarnation: int, session: int, *rest: Any) -> None:
             super().__init__(table, node_id, incarnation, max(session, table.runtime.wall_ms()), *rest)
 
-    monkeypatch.setattr(link, "Link", NumbersByTheClock)
+    monkeypatch.setattr(link_table, "Link", NumbersByTheClock)
     with pytest.raises(LivenessFailure, match="an answer of the new process"):
         restart_with_the_clock_set_back(HOUR_S)
 

@@ -120,7 +120,7 @@ class Drainer:
 
         def check(now: float) -> float:
             left = self.unfinished()
-            has_answers = any(link.deferred_answers and link.is_reachable for link in self._links.all())
+            has_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
             if loop.time() < settled or has_answers or left.handlers or left.queued or left.work:
                 sent.clear()
                 return now
@@ -230,7 +230,7 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
             for link in links:
                 if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
                     with suppress(NetworkError):  # the other peers are still waited for
-                        await plane.requests.unless_dead(link, link.answers_sent())
+                        await plane.requests.unless_dead(link, link.answers.wait_until_sent())
                         await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
     except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close
@@ -239,6 +239,6 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
         while (
             link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
         ):
-            link.open()
+            link.connection.open()
             await asyncio.sleep(CONNECTING_STEP_S)
     return sum(link.unacknowledged for link in links)

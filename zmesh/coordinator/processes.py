@@ -54,7 +54,7 @@ class ProcessDirectory:
         if not current or str(current) != incarnation:
             return bool(current)
         link = self._links.get(name)
-        is_cut = link is not None and link.is_seeking and self._registry.table.is_suspected(name)
+        is_cut = link is not None and link.connection.is_reconnecting and self._registry.table.is_suspected(name)
         return (is_cut and not self._may_be_busy(name)) or not self._registry.is_alive(name)
 
     def is_up(self, process: str) -> bool:

@@ -74,44 +74,44 @@ class SendQueue(ABC):
     ``budget`` is how many bytes may be appended before the next flush: the credit left, or the size of a frame,
     whichever is less. One number for both keeps the hot path to one comparison. If the budget is not positive, a
     sender calls ``wait_for_room``, which flushes, and waits if there is no credit. ``closed`` is the reason if nothing
-    more can be sent. The budget is 0 then.
+    more can be sent. The budget is 0 then. ``budget_base`` is the budget before subtracting pending records.
 
     Waiting senders continue by priority (``PriorityQueue``). HIGH and CRITICAL may overdraw the credit by
     ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
     """
 
-    __slots__ = ("_base", "_ticket", "_waiters", "budget", "closed", "frame_bytes")
+    __slots__ = ("_ticket", "budget", "budget_base", "closed", "frame_bytes", "waiters")
     __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
 
     def __init__(self, room: int) -> None:
         self.frame_bytes = FRAME_BYTES  # a link makes it larger in a burst
-        self._base = self.budget = min(room, FRAME_BYTES)
+        self.budget_base = self.budget = min(room, FRAME_BYTES)
         self.closed: NetworkError | None = None
-        self._waiters: TicketQueue[WaitingSender] = TicketQueue()
+        self.waiters: TicketQueue[WaitingSender] = TicketQueue()
         self._ticket = 0
 
     @property
     def pending_bytes(self) -> int:
         """Bytes appended since the last flush, as estimated for the budget."""
-        return self._base - self.budget
+        return self.budget_base - self.budget
 
     @property
     def waiting_senders(self) -> int:
         """How many sends wait for credit."""
-        return len(self._waiters)
+        return len(self.waiters)
 
     def refill(self, room: int) -> None:
         """Set the budget after a flush: ``room`` bytes of credit are left, and nothing is pending."""
         if self.closed is None:
-            self._base = self.budget = room if room < self.frame_bytes else self.frame_bytes
+            self.budget_base = self.budget = room if room < self.frame_bytes else self.frame_bytes
 
     def update_credit(self, room: int) -> None:
         """Set the credit to ``room`` bytes, pending bytes not subtracted, and wake senders that now have room."""
         if self.closed is None:
-            pending = self._base - self.budget
-            self._base = room if room < self.frame_bytes else self.frame_bytes
-            self.budget = self._base - pending
-            if self._waiters.length:
+            pending = self.budget_base - self.budget
+            self.budget_base = room if room < self.frame_bytes else self.frame_bytes
+            self.budget = self.budget_base - pending
+            if self.waiters.length:
                 self.wake_waiters(room - pending)
 
     async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:
@@ -121,21 +121,21 @@ class SendQueue(ABC):
         caller waits for the mailbox instead, and leaves the credit to others.
         """
         if self.budget <= 0:
-            await self._wait_in_turn(size, priority, mailbox, 0)
+            await self.wait_in_turn(size, priority, mailbox, 0)
 
-    async def _wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
+    async def wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
         """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""
         while self.budget <= 0:
             self.check_open()
             self.flush()
             if self.budget > 0 or self._take_reserve(priority, size) or self.may_pass(mailbox, is_woken=ticket > 0):
                 return
-            ticket = ticket or self._new_ticket()
+            ticket = ticket or self.new_ticket()
             # A sender may be woken, and find that others have used up the credit. Then it keeps its position in the
             # queue.
             await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
 
-    def _new_ticket(self) -> int:
+    def new_ticket(self) -> int:
         self._ticket += 1
         return self._ticket
 
@@ -153,7 +153,7 @@ class SendQueue(ABC):
 
     async def _wait_for_credit(self, waiter: WaitingSender) -> None:
         size = waiter.size
-        self._waiters.put(waiter.priority, waiter)
+        self.waiters.put(waiter.priority, waiter)
         self.credit_wanted()
         try:
             await waiter.wait()
@@ -163,11 +163,11 @@ class SendQueue(ABC):
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
         """Take out the senders to this mailbox whose priority is above that one, in order."""
-        return _take_waiting(self._waiters, mailbox, above)
+        return _take_waiting(self.waiters, mailbox, above)
 
     def wake_waiters(self, room: int) -> None:
         """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
-        waiters = self._waiters
+        waiters = self.waiters
         while waiters and room > 0:
             room -= self._wake_sender(waiters.choose())
         for priority in (CRITICAL, HIGH):
@@ -179,7 +179,7 @@ class SendQueue(ABC):
 
     def _wake_sender(self, priority: int) -> int:
         """Wake the first sender of a priority. Returns how many bytes it will send."""
-        waiter = self._waiters.take_from(priority)
+        waiter = self.waiters.take_from(priority)
         if waiter.future.done():
             return 0
         waiter.future.set_result(None)
@@ -193,8 +193,8 @@ class SendQueue(ABC):
     def close(self, error: NetworkError) -> None:
         """Stop sending. All senders that wait, and all later ones, get ``error``."""
         self.closed = error
-        self._base = self.budget = 0
-        for waiter in self._waiters.clear():
+        self.budget_base = self.budget = 0
+        for waiter in self.waiters.clear():
             if not waiter.future.done():
                 waiter.future.set_exception(type(error)(*error.args))
 
@@ -407,7 +407,7 @@ class Outbox(SendQueue):
         number = self.next_record
         self.next_record = number + 1
         self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES
-        is_full = self._base - budget > self.frame_bytes
+        is_full = self.budget_base - budget > self.frame_bytes
         if correlation is not None:
             self.correlations.append(correlation)
             is_full = is_full or len(payloads) >= ANSWERS_IN_FRAME
@@ -506,7 +506,7 @@ class Outbox(SendQueue):
         self.correlations.append(correlation)
         self.next_record += 1
         self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
-        is_full = self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME
+        is_full = self.budget_base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME
         if is_full or correlation == self._lone_request:
             self.flush()
 

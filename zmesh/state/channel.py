@@ -104,7 +104,7 @@ class Channel:
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
         is_raft = service is Service.RAFT or service is Service.MEMBERS
-        is_stale = is_raft and queue.link.is_seeking
+        is_stale = is_raft and queue.link.connection.is_reconnecting
         if queue.link.closed is not None or self._is_leaving or is_stale:
             return
         has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0

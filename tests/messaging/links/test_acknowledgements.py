@@ -23,7 +23,7 @@ class Receiver(Bench):
         self.plane.mailboxes.open(9, self._handle, 100, 100, Overflow.BLOCK)
         self.plane.mailboxes.open(8, None, 1, 100, Overflow.BLOCK)
         self.link = self.plane.links.link_to_incarnation("b", 1)
-        self.link.open()
+        self.link.connection.open()
         self.cables[0].plug_in()
         self.sent = self.cables[0].sent = []
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmesh.messaging.links.link import AddressFinder
+from zmesh.messaging.links.link_table import AddressFinder
 
 
 class Finder:

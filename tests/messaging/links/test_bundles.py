@@ -10,7 +10,8 @@ from tests.messaging.links.test_link import Bench, run
 from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.links.link import BURST_AFTER, BURST_FRAME_BYTES, MAX_PINNED_BUNDLES
+from zmesh.messaging.links.large_payloads import BURST_AFTER, BURST_FRAME_BYTES
+from zmesh.messaging.links.link import MAX_PINNED_BUNDLES
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
 
@@ -34,7 +35,7 @@ class Pair:
         self.mailboxes = {to: opened(to, None, 1, 100, Overflow.BLOCK, takes_views=to == 9) for to in (8, 9)}
         self.link = sender.send(b"first")
         self.back = self.receiver.plane.links.link_to_incarnation("b", 1)
-        self.back.open()
+        self.back.connection.open()
         sender.cables[0].plug_in()
         self.receiver.cables[0].plug_in()
         self.carry()

@@ -89,7 +89,7 @@ async def test_with_a_full_link_an_urgent_message_overtakes_thousands_that_wait_
 @pytest.mark.slow
 @in_loop
 async def test_without_the_reserve_it_waits_for_credit_as_well(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.links.link.RESERVE_BYTES", 0)
+    monkeypatch.setattr("zmesh.messaging.links.reserve.RESERVE_BYTES", 0)
     assert not await urgent_arrives_first(home)
 
 

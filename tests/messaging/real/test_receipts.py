@@ -196,7 +196,7 @@ async def test_what_is_asked_after_survives_a_connection_that_breaks(home: Path)
             break_connection(node, peer)
             if node is a:
                 gate.may_go.set()
-            link_of(node, peer).open()
+            link_of(node, peer).connection.open()
         await waiting
         assert receipt.state is HANDLED
 

@@ -92,7 +92,7 @@ async def test_a_link_that_cannot_send_a_control_message_after_an_idle_period_is
     await asyncio.sleep(SETTLE_S)
     link = link_of(a, "b")
     link.set_address(PeerAddress("tcp://192.0.2.1:1", b""))
-    link.open()
+    link.connection.open()
     await asyncio.sleep(SETTLE_S)
     link.add_topic_control(TopicControl(TopicControlKind.TAIL, b"gnews\0", 1, 1))
     await asyncio.sleep(5.0)

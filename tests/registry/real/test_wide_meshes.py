@@ -28,7 +28,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.publisher import Groups, PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriber import topic_of
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.topics import PublisherEffect
 from zmesh.node import peer_finder
 from zmesh.node.control.thread import ControlPlane

@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from tests.subjects.healing import Work, cut_and_heal, shapes_of
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.testing.environment import SimulatedTransport
 from zmesh.testing.world import LivenessFailure
 from zmesh.transport.interfaces import PeerAddress

@@ -20,7 +20,8 @@ from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.links.dispatcher import RecordDispatcher
-from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, options_of
@@ -680,7 +681,7 @@ class NeighbourLink:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the neighbour may turn out to lag, or to be out of reach, by the mere passing of time."""
-        return self._is_busy or self.is_held_back or self.link.is_seeking
+        return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
 
     def lags(self, now: float) -> bool:
         """Whether messages wait, and the neighbour has accepted none for too long."""
@@ -694,7 +695,7 @@ class NeighbourLink:
 
     def unreached_s(self, now: float) -> float:
         """How long the link has been looking for a connection."""
-        if not self.link.is_seeking:
+        if not self.link.connection.is_reconnecting:
             self._unreached_at = None
         elif self._unreached_at is None:
             self._unreached_at = now

@@ -18,7 +18,7 @@ from zmesh.base.wildcards import WildcardIndex
 from zmesh.errors import PeerLost
 from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
 from zmesh.messaging.groups.unicast import NORMAL, UnicastChannel
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.backpressure import PRIORITIES
 from zmesh.messaging.protocol.frames import encode, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause

@@ -18,7 +18,7 @@ from zmesh.base.model import MessagePriority
 from zmesh.base.wildcards import matches
 from zmesh.errors import PeerLost
 from zmesh.messaging.groups.unicast import UnicastChannel
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import RetainedRecord, encode
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
 from zmesh.messaging.protocol.topics import LargeFrame, RetainedMessage

@@ -896,7 +896,7 @@ class Publisher:
         nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
         links = [self._links.get(node_id) for node_id in nodes]
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
-        return any(link is None or not link.has_failed_to_connect(opened_before) for link in links)
+        return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
 
     @property
     def is_crowded(self) -> bool:

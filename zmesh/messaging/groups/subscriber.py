@@ -34,7 +34,7 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.groups.unicast import UnicastChannel
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import (

@@ -45,7 +45,7 @@ from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.groups.topic_meter import TopicMeter
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.batches import NoCredit
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
@@ -292,7 +292,7 @@ class PublishedTopic(SendQueue):
         number = self._next
         self._next = number + 1
         self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES - len(key)
-        if self._base - budget > self.frame_bytes:
+        if self.budget_base - budget > self.frame_bytes:
             self.flush()
         return number
 
@@ -374,7 +374,7 @@ class PublishedTopic(SendQueue):
         machine = self.machine
         parts = self._parts
         group = self.origin.group
-        size = self._base - self.budget
+        size = self.budget_base - self.budget
         frames = batch.frames
         if (
             not record_groups
@@ -436,8 +436,8 @@ class PublishedTopic(SendQueue):
 
     def _refill(self) -> None:
         credit = self._credit
-        self._base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        if self._receipts.waiting or (self._ticket and self._waiters):  # without a ticket, no sender has ever waited
+        self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
+        if self._receipts.waiting or (self._ticket and self.waiters):  # without a ticket, no sender has ever waited
             self.update_room()
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
@@ -447,7 +447,7 @@ class PublishedTopic(SendQueue):
         else:
             self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
             self.skip_too_large(node_id, position)
-        if self._base < self.frame_bytes or self._ticket or self._receipts.waiting:
+        if self.budget_base < self.frame_bytes or self._ticket or self._receipts.waiting:
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:

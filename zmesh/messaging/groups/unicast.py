@@ -14,7 +14,8 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost
-from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode

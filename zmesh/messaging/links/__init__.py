@@ -7,7 +7,8 @@ lost. Messages, requests, durable batches, shared state and control messages are
 records of different kinds.
 
 - ``data_plane``: creates and connects the parts below.
-- ``link``: ``Link``, and ``LinkTable``, which has the links to all peers.
+- ``link_table``: the links to all peers.
+- ``link``: the two sessions with one peer. It uses ``connection``, ``large_payloads``, ``answers`` and ``reserve``.
 - ``loopback``: the equivalent of a link between agents of the same node.
 - ``dispatcher``: passes each incoming record to the component for its kind.
 - ``access_check``: authorizes incoming messages by the policy.

@@ -9,7 +9,7 @@ from typing import Any
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.timers import IDLE_INTERVAL_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.links.status_reports import MessageReports
 from zmesh.messaging.mailboxes.mailbox import Mailboxes

@@ -96,7 +96,9 @@ class LocalOutbox(Outbox):
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
         """Whether other agents hold the window. A new sender does not overtake those that wait for the same agent."""
         is_next = is_woken or self._waiting_for[mailbox] == 1
-        return is_next and self._is_lightly_loaded(mailbox) and self._base <= 0 and self.pending_bytes < FRAME_BYTES
+        return (
+            is_next and self._is_lightly_loaded(mailbox) and self.budget_base <= 0 and self.pending_bytes < FRAME_BYTES
+        )
 
     def _is_lightly_loaded(self, agent_id: int | None) -> bool:
         account = None if agent_id is None else self._accounts.get(agent_id)
@@ -108,7 +110,7 @@ class LocalOutbox(Outbox):
 
     def _let_pass(self) -> None:
         """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
-        if self._base > 0 or not self._waiters:
+        if self.budget_base > 0 or not self.waiters:
             return
         lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
         lightly_loaded.difference_update(self.full_mailboxes)
@@ -116,14 +118,14 @@ class LocalOutbox(Outbox):
         passing = []
         if not lightly_loaded:
             return
-        for waiter in self._waiters:
+        for waiter in self.waiters:
             if room <= 0:
                 break
             if waiter.mailbox in lightly_loaded and not waiter.is_over():
                 passing.append(waiter)
                 room -= waiter.size + RECORD_OVERHEAD_BYTES
         for waiter in passing:
-            self._waiters.discard(waiter.priority, waiter)
+            self.waiters.discard(waiter.priority, waiter)
             waiter.future.set_result(None)
 
     @property

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh.base.model import MessageState
 from zmesh.errors import JournalError
 from zmesh.messaging.links.dispatcher import RecordDispatcher
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import Loss

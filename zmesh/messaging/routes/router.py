@@ -16,7 +16,7 @@ from zmesh.base.model import Capability, Choice
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import Chooser, Target
 from zmesh.messaging.routes.load_reports import LOADS_INTERVAL_S, LoadReports

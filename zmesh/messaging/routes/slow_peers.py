@@ -11,7 +11,8 @@ from math import inf
 from typing import Final
 
 from zmesh.base.process.timers import TICK_S
-from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
 from zmesh.messaging.runtime import NodeRuntime

@@ -19,7 +19,7 @@ from zmesh.base.records import replica_warning
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.environment import ControlPlaneApi

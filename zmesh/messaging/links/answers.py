@@ -1,0 +1,181 @@
+"""Sends the answers (replies and failures) that are large, or that find no room in a link's next frame."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+import weakref
+from collections import deque
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.limits import LAST_CHUNK_BYTES
+from zmesh.errors import PeerLost
+from zmesh.messaging.links.large_payloads import LargePayloadSender
+from zmesh.messaging.links.reserve import UrgentReserve
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.protocol.session import PROBE_WAIT, SendSession
+from zmesh.messaging.runtime import NodeRuntime
+
+logger = logging.getLogger("zmesh.data")
+
+ACK_TICK_S: Final = 0.001
+
+
+class _DeferredAnswer(Struct):
+    route: Route
+    payload: bytes
+    correlation: int
+    request_session: int
+
+
+class _AnswerSize(enum.Enum):
+    """Each size class has its own queue, because the classes wait for different resources."""
+
+    WHOLE = "whole"  # Waits for the congestion window.
+    CHUNKED = "chunked"  # Waits for the congestion window and the chunk lock.
+    LARGE = "large"  # Waits for the congestion window, the chunk lock and credit.
+
+
+class AnswerSender:
+    """Sends the answers of one link without making their handlers wait.
+
+    An answer that cannot be sent at once is *deferred*: it joins the queue for its priority and size class. Each queue
+    has a background task, and both exist only while there are answers to send.
+    """
+
+    def __init__(
+        self,
+        outbox: Outbox,
+        sending: SendSession,
+        large: LargePayloadSender,
+        reserve: UrgentReserve,
+        runtime: NodeRuntime,
+    ) -> None:
+        self._outbox = outbox
+        self._sending = sending
+        self._large = large
+        self._reserve = reserve
+        self._runtime = runtime
+        self._peer_session = 0
+        self.queues: dict[tuple[int, _AnswerSize], deque[_DeferredAnswer]] = {}
+        self._path_waiters: list[asyncio.Future[None]] = []
+
+    def set_peer_session(self, number: int) -> None:
+        self._peer_session = number
+
+    def send(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
+        """Send an answer now, even without credit, or defer the answer until the congestion window has room."""
+        size = len(payload)
+        if self._outbox.refuses_answer(route, size, correlation, self._runtime.max_message_bytes):
+            return
+        if size > LAST_CHUNK_BYTES:
+            kind = _AnswerSize.LARGE
+        elif not self._large.fits_one_piece(size, priority):
+            kind = _AnswerSize.CHUNKED
+        elif self._sending.path_room_bytes > self._outbox.pending_bytes or self._reserve.take_ignoring_credit(
+            priority, size
+        ):
+            self._large.send_now(route, payload, correlation)
+            return
+        else:
+            kind = _AnswerSize.WHOLE
+        if (priority, kind) not in self.queues:
+            self.queues[priority, kind] = deque()
+            self._runtime.tasks.spawn(self._send_deferred(priority, kind))
+        self.queues[priority, kind].append(_DeferredAnswer(route, payload, correlation, self._peer_session))
+
+    async def _send_deferred(self, priority: int, kind: _AnswerSize) -> None:
+        answers = self.queues[priority, kind]
+        try:
+            while answers:
+                answer = answers[0]
+                if kind is not _AnswerSize.LARGE:
+                    await self._send_without_credit(answer, priority)
+                elif self._is_awaited(answer):
+                    await self._large.send_chunks(answer.route, answer.payload, answer.correlation, None, priority)
+                answers.popleft()
+        except PeerLost as error:
+            logger.info("%d replies could not be delivered: %s", len(answers), error)
+        finally:
+            del self.queues[priority, kind]
+
+    def _is_awaited(self, answer: _DeferredAnswer) -> bool:
+        """Whether the request's session is still current. In a new session, the same number means another request."""
+        return answer.request_session == self._peer_session
+
+    async def _send_without_credit(self, answer: _DeferredAnswer, priority: int) -> None:
+        """Send an answer as the congestion window allows. Never wait for credit: the requester may hold all of it."""
+        total = len(answer.payload)
+        await self._wait_for_path()
+        if self._large.fits_one_piece(total, priority) or not await self._lock_chunks_while_there_is_credit(priority):
+            if self._is_awaited(answer):
+                self._large.send_now(answer.route, answer.payload, answer.correlation)
+            return
+        try:
+            view = memoryview(answer.payload)
+            offset = 0
+            while offset < total and self._is_awaited(answer):
+                end = self._large.end_of_chunk(total, offset)
+                self._large.send_chunk(answer.route, view, offset, end, answer.correlation, None)
+                offset = end
+                if offset < total:
+                    await self._wait_for_path()
+        finally:
+            self._large.chunk_lock.leave()
+
+    async def _lock_chunks_while_there_is_credit(self, priority: int) -> bool:
+        """Acquire the chunk lock and return True, or return False once the lock's holder may be waiting for credit."""
+        while self._sending.room_bytes > 0 or not self._large.chunk_lock.is_taken:
+            try:
+                async with asyncio.timeout(PROBE_WAIT.first_s):
+                    await self._large.chunk_lock.enter(priority)
+            except TimeoutError:
+                continue
+            if self._outbox.closed is None:
+                return True
+            self._large.chunk_lock.leave()
+            break
+        self._outbox.check_open()
+        return False
+
+    async def _wait_for_path(self) -> None:
+        """Wait until the congestion window has room, or has had some since this call. Raises ``PeerLost``.
+
+        Waiting senders are woken at the same time. The caller continues even if those senders use up the room, so that
+        they cannot starve answers.
+        """
+        if self._outbox.closed is None and self._sending.path_room_bytes <= self._outbox.pending_bytes:
+            self._outbox.flush()
+            if self._sending.path_room_bytes <= 0:
+                woken = self._runtime.loop.create_future()
+                self._path_waiters.append(woken)
+                await woken
+        self._outbox.check_open()
+
+    def wake(self) -> None:
+        """Wake the answers that wait for the congestion window."""
+        waiters = self._path_waiters
+        self._path_waiters = []
+        for woken in waiters:
+            if not woken.done():
+                woken.set_result(None)
+
+    @property
+    def deferred(self) -> int:
+        """How many answers wait for room, and have no number yet."""
+        return sum(map(len, self.queues.values()))
+
+    async def wait_until_sent(self) -> None:
+        """Wait until no answer is deferred. Raises ``PeerLost``."""
+        while self.queues:
+            await self._outbox.acknowledged(self._outbox.next_record - 1)
+            # Do not spin: the next answer may be waiting for credit while nothing is in flight.
+            await asyncio.sleep(ACK_TICK_S)
+
+    def close(self) -> None:
+        """Let deferred answers fail, and break the reference cycle with the link. Their routes keep the link alive."""
+        self.wake()
+        self._outbox = weakref.proxy(self._outbox)

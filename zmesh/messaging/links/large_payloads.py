@@ -1,0 +1,299 @@
+"""Sends payloads above ``INLINE_BYTES`` over a link, as attachments of frames, so that they are not copied."""
+
+from __future__ import annotations
+
+import weakref
+from abc import abstractmethod
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
+from zmesh.base.model import MessagePriority
+from zmesh.messaging.outbox import Label, Outbox, PriorityLock, Route
+from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Kind, RecordGroup, traced, with_encoding
+from zmesh.messaging.protocol.session import SendSession
+from zmesh.transport.interfaces import Transport
+
+HIGH: Final = int(MessagePriority.HIGH)
+# In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
+# into the large slots of the shared memory.
+BURST_FRAME_BYTES: Final = 640 * 1024
+# A large payload is normally sent at once, in its own frame. A burst begins after ``BURST_AFTER`` large payloads that
+# are at most ``BURST_GAP_S`` apart. In a burst, payloads up to ``BUNDLED_BYTES`` wait for the flush and share a frame.
+BUNDLED_BYTES: Final = 512 * 1024
+MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # The last payload may overfill the frame.
+# In shared memory, a frame costs as much as copying several payloads. Encrypted bundles gain nothing from this size.
+LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
+BURST_AFTER: Final = 4
+BURST_GAP_S: Final = 0.0002
+# These enum members are looked up once, because the hot path uses them.
+REPLY = Kind.REPLY
+FAILURE = Kind.FAILURE
+
+
+class FrameOutbox(Outbox):
+    """The interface of ``Link`` that ``LargePayloadSender`` uses: an outbox that also accepts complete frames."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def encode_frame(self, first: int, record_groups: list[RecordGroup], flags: int = 0) -> bytes:
+        """Encode a frame whose records are numbered from ``first``, with the pending acknowledgement."""
+
+    @abstractmethod
+    def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
+        """Send a frame of ``count`` new records, and keep the frame until it is acknowledged."""
+
+    @abstractmethod
+    def update_budget(self) -> None:
+        """Recompute the budget from the credit, the congestion window and the frame size."""
+
+    @abstractmethod
+    def wake_senders(self) -> None:
+        """Wake the senders for which there is room."""
+
+
+class LargePayloadSender:
+    """Decides how each large payload of one link is framed.
+
+    A payload normally gets a frame of its own. In a burst, several payloads share a frame as a *bundle*. A payload that
+    would occupy the network path for too long is split into *chunks*. The receiver reassembles one message at a time,
+    so a sender holds ``chunk_lock`` from its first chunk to its last.
+    """
+
+    def __init__(
+        self, outbox: FrameOutbox, sending: SendSession, transport: Transport, clock: Callable[[], float]
+    ) -> None:
+        self._outbox = outbox
+        self._sending = sending
+        self._congestion = sending.congestion
+        self._transport = transport
+        self._clock = clock
+        self.chunk_lock = PriorityLock()
+        # This counts the senders that wait for the chunk lock, by priority and mailbox.
+        self._lock_waiters: dict[tuple[int, int | None], int] = {}
+        # The link's next flush sends and clears the bundle. Only the record numbered ``_next_bundled`` can extend it.
+        self.bundle: list[bytes] = []
+        self._next_bundled = 0
+        self.peer_takes_bundles = False
+        self._burst_length = 0
+        self._burst_until = -inf
+
+    def set_peer_takes_bundles(self, takes_bundles: bool) -> None:
+        self.peer_takes_bundles = takes_bundles
+        if not takes_bundles:
+            self._next_bundled = 0
+
+    async def wait_for_room(
+        self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
+    ) -> None:
+        """Wait for room, and for earlier messages to this mailbox that need the chunk lock, to preserve their order."""
+        if self._outbox.budget > 0:
+            return
+        ticket = self._outbox.new_ticket()
+        await self._outbox.wait_in_turn(size, priority, mailbox, ticket)
+        if (priority, mailbox) in self._lock_waiters:
+            await self._enter_chunk_lock(priority, mailbox)
+            try:
+                await self._outbox.wait_in_turn(size, priority, None, ticket)
+            finally:
+                self.chunk_lock.leave()
+
+    async def send(
+        self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
+    ) -> int:
+        """Send a payload, waiting for room before each chunk. Returns the number of the payload's last record."""
+        if len(payload) > self._congestion.whole_bytes:
+            return await self.send_chunks(route, payload, correlation, label, route.priority)
+        number = self.add_to_bundle(route, payload, correlation) if label is None else 0
+        if number:
+            return number
+        self._count_burst()
+        if self._outbox.budget <= 0:
+            expires_at = self._expiry_of(route)
+            await self.wait_for_room(len(payload), route.priority, route.mailbox)
+            self._spend_ttl(route, expires_at)
+        return self._send_whole(route, payload, correlation, label)
+
+    def _count_burst(self) -> None:
+        if self._clock() <= self._burst_until:
+            self._burst_length += 1
+        else:
+            # A single pause does not end a burst, because the process may merely have been preempted.
+            self._burst_length = BURST_AFTER - 1 if self._burst_length >= BURST_AFTER else 0
+
+    def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
+        """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
+        if (
+            self._burst_length >= BURST_AFTER
+            and self.peer_takes_bundles
+            and label is None
+            and len(payload) <= BUNDLED_BYTES
+        ):
+            if self._next_bundled != self._outbox.next_record or not self.bundle:
+                if self._outbox.record_groups:
+                    # Bundled payloads must belong to the first records of their frame.
+                    self._outbox.flush()
+                self._next_bundled = self._outbox.next_record
+                self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
+                self._outbox.update_budget()
+            self._burst_until = self._clock() + BURST_GAP_S
+            if number := self.add_to_bundle(route, payload, correlation):
+                return number
+        number = self.send_chunk(route, memoryview(payload), 0, len(payload), correlation, label)
+        self._burst_until = self._clock() + BURST_GAP_S
+        return number
+
+    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
+        """Add a payload to the bundle if a burst continues and there is room. Returns its record's number, or 0."""
+        outbox = self._outbox
+        number = outbox.next_record
+        size = len(payload)
+        now = self._clock()
+        if number != self._next_bundled or outbox.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+            return 0
+        if size > self._congestion.whole_bytes or outbox.budget_base - outbox.budget + size > MAX_BUNDLE_BYTES:
+            return 0
+        (route.payloads or outbox.open_record_group(route)).append(b"")
+        if correlation is not None:
+            outbox.correlations.append(correlation)
+        self.bundle.append(payload)
+        self._next_bundled = outbox.next_record = number + 1
+        outbox.budget -= size
+        if outbox.budget <= 0 and not self._grow_bundle(size):
+            outbox.flush()
+            now = self._clock()
+        self._burst_until = now + BURST_GAP_S
+        return number
+
+    def _grow_bundle(self, size: int) -> bool:
+        """Make room in a full bundle for more payloads of this size. Returns whether there is room now.
+
+        The frame grows only when bundled payloads have filled it, so that small records never get all of the room.
+        """
+        if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
+            return False
+        if self._outbox.pending_bytes >= BURST_FRAME_BYTES:
+            self._outbox.frame_bytes = min(LOCAL_BUNDLE_BYTES, MAX_BUNDLE_BYTES - size)
+            self._outbox.update_budget()
+        return self._outbox.budget > 0
+
+    def send_now(self, route: Route, payload: bytes, correlation: int) -> None:
+        """Send a payload in one piece, without waiting for room."""
+        if len(payload) <= INLINE_BYTES:
+            self._outbox.append(route, payload, correlation)
+        elif not self.add_to_bundle(route, payload, correlation):
+            self._count_burst()
+            self._send_whole(route, payload, correlation, None)
+
+    async def send_chunks(
+        self, route: Route, payload: bytes, correlation: int | None, label: Label | None, priority: int
+    ) -> int:
+        """Send a payload that is too large to send in one piece. Returns the number of the payload's last record."""
+        view = memoryview(payload)
+        total = len(view)
+        expires_at = self._expiry_of(route)
+        ticket = self._outbox.new_ticket()
+        await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
+        if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self._lock_waiters:
+            self._spend_ttl(route, expires_at)
+            return self.send_chunk(route, view, 0, total, correlation, label)
+        has_room = not self.chunk_lock.is_taken
+        await self._enter_chunk_lock(priority, route.mailbox)
+        try:
+            offset = 0
+            while True:
+                if not has_room:
+                    await self._outbox.wait_in_turn(total - offset, priority, None, ticket)
+                self._spend_ttl(route, expires_at)
+                end = self.end_of_chunk(total, offset)
+                number = self.send_chunk(route, view, offset, end, correlation, label)
+                if end == total:
+                    return number
+                offset = end
+                has_room = False
+                if self._outbox.budget <= 0 and self._others_may_pass(priority, route.mailbox):
+                    ticket = self._outbox.new_ticket()
+        finally:
+            self.chunk_lock.leave()
+            # This sender was woken with room for its whole remaining payload. Pass the unused room on.
+            self._outbox.wake_senders()
+
+    async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
+        if mailbox is None or not self.chunk_lock.is_taken:
+            await self.chunk_lock.enter(priority, mailbox)
+            return
+        key = (priority, mailbox)
+        self._lock_waiters[key] = self._lock_waiters.get(key, 0) + 1
+        try:
+            await self.chunk_lock.enter(priority, mailbox)
+        finally:
+            self._lock_waiters[key] -= 1
+            if not self._lock_waiters[key]:
+                del self._lock_waiters[key]
+
+    def fits_one_piece(self, size: int, priority: int) -> bool:
+        """Whether a payload is sent in one piece. The limit is higher if an urgent payload would wait for the lock."""
+        is_urgent = priority >= HIGH and self.chunk_lock.is_taken
+        return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
+
+    def end_of_chunk(self, total: int, offset: int) -> int:
+        size = self._congestion.chunk_bytes
+        # The chunk that exhausts the credit may overdraw it, so let that chunk fill the congestion window.
+        if 0 < self._sending.room_bytes <= size:
+            size = max(size, min(self._sending.path_room_bytes, ATTACHMENT_BYTES))
+        return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
+
+    def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
+        """Whether the waiting senders of this priority can send between two chunks without reordering any mailbox."""
+        whole_bytes = self._congestion.whole_bytes
+        return not any(
+            waiter.size > whole_bytes or (mailbox is not None and waiter.mailbox == mailbox)
+            for waiter in self._outbox.waiters.of(priority)
+        )
+
+    def send_chunk(
+        self, route: Route, view: memoryview, offset: int, end: int, correlation: int | None, label: Label | None
+    ) -> int:
+        """Send a frame of one record, whose payload is an attachment. Returns the record's number."""
+        record_group = RecordGroup(
+            route.kind,
+            route.to_agent,
+            route.from_agent,
+            route.message_type,
+            route.priority,
+            route.ttl_ms,
+            [],
+            None if correlation is None else [correlation],
+            None if label is None else [label[0]],
+            None if label is None else [label[1]],
+            part=(len(view), offset),
+        )
+        if route.trace is not None:
+            record_group = traced(record_group, route.trace)
+        record_group = with_encoding(record_group, route.encoding)
+        attachment = view[offset:end]
+        self._outbox.flush()
+        number = self._outbox.next_record
+        self._outbox.next_record = number + 1
+        # Ask for an immediate acknowledgement of a small chunk, because acknowledgements grow the congestion window.
+        is_measured = end < len(view) and len(attachment) < ATTACHMENT_BYTES
+        header = self._outbox.encode_frame(number, [record_group], FLAG_ACK_NOW if is_measured else 0)
+        self._outbox.commit_frame(1, len(header) + len(attachment), (header, attachment))
+        return number
+
+    def _expiry_of(self, route: Route) -> float | None:
+        # In an answer, the field ``ttl_ms`` holds the agent's load instead of a TTL.
+        is_answer = REPLY <= route.kind <= FAILURE
+        return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
+
+    def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
+        """Subtract the time that a message has waited from its TTL. A route with a TTL is used for one message only."""
+        if expires_at is not None:
+            route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
+
+    def close(self) -> None:
+        """Drop the bundle, and break the reference cycle with the link. A sender's route keeps the link alive."""
+        self.bundle.clear()
+        self._outbox = weakref.proxy(self._outbox)

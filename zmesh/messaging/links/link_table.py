@@ -1,0 +1,402 @@
+"""The links of a node to all its peers. Every incoming frame enters through ``LinkTable.receive_frame``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import INITIAL_CREDIT_BYTES, MAX_PART_BYTES
+from zmesh.errors import PeerLost, ProtocolViolation
+from zmesh.messaging.links.answers import ACK_TICK_S
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.link import NO_RECORD, InboundSession, Link
+from zmesh.messaging.links.receipts import EndedSessions
+from zmesh.messaging.protocol.frames import FLAG_RESET, AskOutcome, Frame, ReceivedFrame, decode_frame
+from zmesh.messaging.protocol.session import SessionMatch, match_session
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.security.protocol.chains import show_span
+from zmesh.transport.interfaces import PeerAddress
+
+OVERSIZE: Final = "oversize_message"
+# Clocks that differ by more than this are reported. Even a busy machine does not leave a frame unread for so long.
+MAX_CLOCK_SKEW_MS: Final = 300_000
+# A peer can send this much before it receives its first acknowledgement.
+MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
+MAX_CLOSED_SESSIONS: Final = 16_384  # This is the largest possible number of members in a mesh.
+SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)  # A handshake takes milliseconds, or fails after 4 s.
+
+
+class LinkTable:
+    """The links of a node, one to each peer.
+
+    A link is created on first use, and closed when the peer has restarted or was unreachable for too long. The next use
+    then creates a link with a new session. The table matches each incoming frame to its session, and drives the timers
+    of active links only, so idle peers cost nothing.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        dispatcher: RecordDispatcher,
+        *,
+        idle_link_s: float,
+        find: Callable[[str], None],
+        peer_disconnected: Callable[[str], None],
+    ) -> None:
+        """``find`` asks for the address of a node, which arrives through ``set_peer``."""
+        self.runtime = runtime
+        self._timers = runtime.timers
+        self.dispatcher = dispatcher
+        self.statistics = runtime.statistics
+        self.idle_link_s = idle_link_s
+        self.ended_sessions = EndedSessions()
+        self.by_node: dict[str, Link] = {}  # Only this class may change the dictionary.
+        self._finder = AddressFinder(find, runtime.clock)
+        self._peer_disconnected = peer_disconnected
+        self._addresses: dict[str, PeerAddress] = {}
+        self._incarnations: dict[str, int] = {}
+        self._awake: dict[Link, None] = {}
+        self._links_owing_ack: dict[Link, None] = {}
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._ack_timer_at = inf
+        self._closed_sessions: dict[str, InboundSession] = {}
+        self._last_session = runtime.incarnation - 1
+        self._clock_skews_ms: dict[str, int] = {}
+        # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
+        self.on_link: list[Callable[[str], None]] = []
+        # ``on_renewed`` is called when either side has abandoned its session while both processes keep running, before
+        # any record of the new session is read. Each side has lost its state for the other, and must request it again.
+        self.on_renewed: list[Callable[[str], None]] = []
+        self.on_connected: list[Callable[[str], None]] = []
+        self.on_disconnected: list[Callable[[str], None]] = []
+
+    def get(self, node_id: str) -> Link | None:
+        return self.by_node.get(node_id)
+
+    def all(self) -> list[Link]:
+        return list(self.by_node.values())
+
+    def link_to_incarnation(self, node_id: str, incarnation: int) -> Link:
+        """The link to this incarnation of a peer, made on first use. A link to an older incarnation is closed."""
+        link = self.by_node.get(node_id)
+        if link is not None and link.remote_incarnation == 0:
+            link.remote_incarnation = incarnation  # The link was created before the incarnation was known.
+        if link is not None and link.remote_incarnation >= incarnation:
+            return link
+        if link is not None:
+            self.close(node_id, f"node {node_id} has restarted")
+        return self._new_link(node_id, incarnation)
+
+    def link_to_node(self, node_id: str) -> Link:
+        """The link to a node, whatever its incarnation, made on first use. The node's address may not be known yet."""
+        return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
+
+    def _new_link(self, node_id: str, incarnation: int) -> Link:
+        # Do not take this number from the clock. If the clock were then set back, this node's next process could begin
+        # below numbers already used.
+        self._last_session += 1
+        inbound = self._closed_sessions.get(node_id)
+        if inbound is not None and inbound.number < incarnation:
+            inbound.is_over = True
+        address = self._addresses.get(node_id)
+        link = Link(self, node_id, incarnation, self._last_session, address, inbound)
+        self.by_node[node_id] = link
+        if inbound is not None and inbound.number and not inbound.is_over:
+            # Announce the new session to the peer with a record, because records are resent until they arrive.
+            link.append_control(AskOutcome(NO_RECORD))
+            self.report_renewed(node_id)
+        for callback in self.on_link:
+            callback(node_id)
+        return link
+
+    def renew(self, node_id: str) -> None:
+        """If this node has abandoned its session with a live peer, start a new session so that the peer finds out."""
+        inbound = self._closed_sessions.get(node_id)
+        if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
+            self.link_to_node(node_id)
+
+    def report_renewed(self, node_id: str) -> None:
+        for callback in self.on_renewed:
+            callback(node_id)
+
+    def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
+        """Record a peer's incarnation, and its address if that is known."""
+        if self._incarnations.get(node_id) != incarnation:
+            self._incarnations[node_id] = incarnation
+            self._addresses.pop(node_id, None)  # That address belonged to the previous process.
+        if address is not None:
+            self._addresses[node_id] = address
+            self._finder.forget(node_id)
+        if node_id in self.by_node:
+            self.link_to_incarnation(node_id, incarnation).set_address(self._addresses.get(node_id))
+
+    def peer_returned(self, node_id: str) -> None:
+        """Reconnect to a peer that was presumed dead, but responds again."""
+        link = self.by_node.get(node_id)
+        if link is not None:
+            link.connection.reconnect()
+
+    def find_address(self, node_id: str) -> float:
+        """Request a node's address, with exponential backoff. Returns the earliest time of the next request."""
+        return self._finder.want(node_id)
+
+    def link_connected(self, node_id: str) -> None:
+        """Report a new connection. A transport calls this instead of its link, to avoid a reference cycle."""
+        link = self.by_node.get(node_id)
+        if link is not None:
+            link.connected()
+
+    def link_disconnected(self, node_id: str) -> None:
+        """Report that the connection to a node was lost, which is a hint for the membership."""
+        self._timers.wake()
+        self._peer_disconnected(node_id)
+        for callback in self.on_disconnected:
+            callback(node_id)
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
+        """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
+
+        Returns whether the frame was a bare acknowledgement that woke senders. The caller should then read on, so that
+        the senders get the credit of all acknowledgements that have arrived, and need not wait after each frame.
+        """
+        if not self._timers.is_awake:
+            self._timers.wake()
+        frame = decode_frame(data)
+        size = len(data) if attachment is None else len(data) + len(attachment)
+        statistics = self.statistics
+        statistics.frames_received += 1
+        statistics.bytes_received += size
+        link = self.by_node.get(node_id)
+        if link is None or frame.sender_session != link.inbound.number or frame.flags & FLAG_RESET:
+            link = self._link_of(str(node_id), frame)
+            if link is None:
+                return False
+        now = self.runtime.clock()
+        try:
+            is_settled = link.receive(now, frame, size, attachment)
+        except ProtocolViolation as violation:
+            if violation.reason == OVERSIZE:
+                # End the session, or the peer would resend the oversized frame forever.
+                link.refuse_session(frame.sender_session)
+            raise
+        if not is_settled:
+            self.settle_later(link)
+        return link.is_waking and not frame.record_groups
+
+    def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
+        """Count a forbidden frame, and report it once."""
+        self.runtime.refuse(node_id, violation)
+
+    def _link_of(self, node_id: str, frame: Frame) -> Link | None:
+        """The link a frame belongs to; None for a frame of a session that is over (docs/spec/03, section 3)."""
+        link = self.link_to_node(node_id)
+        sender = frame.sender_session
+        inbound = link.inbound
+        if frame.flags & FLAG_RESET:
+            if frame.receiver_session == link.session:
+                inbound.is_over = inbound.is_over or inbound.number < sender
+                self.replace(link)
+            return None
+        session_match = match_session(
+            link.session, inbound.number, sender, frame.receiver_session, is_over=inbound.is_over
+        )
+        if session_match is SessionMatch.CURRENT:
+            return link
+        if session_match is SessionMatch.NEW_PROCESS:
+            link = self.replace(link)
+            session_match = SessionMatch.FIRST
+        if session_match is SessionMatch.FIRST:
+            link.adopt(sender)
+            self._compare_clocks(node_id, frame)
+            return link
+        self.statistics.dropped_stale += 1
+        if session_match is SessionMatch.FORGOTTEN:
+            link.refuse_session(sender)
+        return None
+
+    def _compare_clocks(self, node_id: str, frame: Frame) -> None:
+        """Report a large clock difference. If two peers differ from this node alike, blame this node's clock."""
+        age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
+        ahead_ms = frame.timestamp + age_ms - self.runtime.wall_ms()
+        if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
+            return
+        self._clock_skews_ms[node_id] = ahead_ms
+        alike = [
+            name for name, other_ms in self._clock_skews_ms.items() if abs(other_ms - ahead_ms) <= MAX_CLOCK_SKEW_MS
+        ]
+        where = "ahead of" if ahead_ms > 0 else "behind"
+        span = show_span(abs(ahead_ms))
+        if len(alike) == 1:
+            advice = "correct the wrong clock, or certificates will expire too early or too late"
+            text = f"the clock of {node_id} is {span} {where} this machine's clock: {advice}"
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=node_id, reason=text)
+        elif len(alike) == 2:
+            text = (
+                f"the clocks of {' and '.join(alike)} are {span} {where} this machine's clock, which is probably "
+                "wrong: correct it"
+            )
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
+
+    def settle_later(self, link: Link) -> None:
+        """Schedule the link's acknowledgement, if one is due. All links share one timer."""
+        ack_at = link.inbound.state.ack_at
+        if ack_at is None:
+            return
+        self._links_owing_ack[link] = None
+        if ack_at >= self._ack_timer_at:
+            return
+        now = self.runtime.clock()
+        fires_at = max(ack_at, now + ACK_TICK_S)
+        if fires_at < self._ack_timer_at:
+            if self._ack_timer is not None:
+                self._ack_timer.cancel()
+            self._ack_timer_at = fires_at
+            self._ack_timer = self.runtime.loop.call_later(fires_at - now, self._send_acks)
+
+    def _send_acks(self) -> None:
+        self._ack_timer = None
+        self._ack_timer_at = inf
+        unsettled = self._links_owing_ack
+        self._links_owing_ack = {}
+        now = self.runtime.clock()
+        for link in unsettled:
+            if link.closed is None and not link.settle(now):
+                self.settle_later(link)
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def wake(self, node_id: str) -> None:
+        """Include a peer's link in ``tick``, because the link needs a connection or credit."""
+        if node_id in self.by_node:
+            self._awake[self.by_node[node_id]] = None
+        self._timers.wake()
+        if node_id not in self._addresses:
+            self._finder.want(node_id)
+
+    def awake(self) -> list[Link]:
+        """The links that are connected, or have something to do."""
+        return list(self._awake)
+
+    def tick(self, now: float) -> float:
+        """Run the timers of the links that are awake. Returns the next deadline."""
+        first = inf
+        for link in self.awake():
+            due = link.handle_timeout(now) if link.closed is None else inf
+            if due == inf:
+                self._awake.pop(link, None)
+            elif link.node_id not in self._addresses:
+                due = min(due, self._finder.want(link.node_id))
+            first = min(first, due)
+        return first
+
+    # -- closing -------------------------------------------------------------------------------------------------------
+
+    def close(self, node_id: str, reason: str) -> None:
+        """Close the link to a peer, and report what the peer has not acknowledged."""
+        link = self.by_node.pop(node_id, None)
+        if link is not None:
+            self._timers.wake()
+            self._awake.pop(link, None)
+            self._closed_sessions.pop(node_id, None)
+            # Keep the inbound session, so that nothing is delivered twice if the peer returns.
+            self._closed_sessions[node_id] = link.inbound
+            if len(self._closed_sessions) > MAX_CLOSED_SESSIONS:
+                del self._closed_sessions[next(iter(self._closed_sessions))]
+            link.close(PeerLost(reason))
+            self._links_owing_ack.pop(link, None)
+
+    def forget_peer(self, node_id: str, reason: str) -> None:
+        """Close the link to a peer, and forget its address: nothing may be sent to it any more."""
+        self.forget_sessions(node_id, reason)
+        self.forget_address(node_id)
+
+    def forget_address(self, node_id: str) -> None:
+        """Undo ``set_peer``."""
+        self._addresses.pop(node_id, None)
+        self._incarnations.pop(node_id, None)
+        self._clock_skews_ms.pop(node_id, None)
+
+    def forget_sessions(self, node_id: str, reason: str) -> None:
+        """Forget the sessions of a peer whose clock was set back: its new sessions have lower numbers."""
+        self.close(node_id, reason)
+        self._closed_sessions.pop(node_id, None)
+
+    def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
+        """Drop the session of a peer that has long been gone, unless it is needed to recognize duplicates.
+
+        A partly received message can take 64 MiB, so its session is dropped too, provided that some data was
+        acknowledged. The peer then cannot resend from the start: on its return it is refused, and reports ``PeerLost``.
+        """
+        inbound = self._closed_sessions.get(node_id)
+        if inbound is None:
+            return
+        was_acknowledged = inbound.state.received_bytes > MAX_BYTES_BEFORE_ACK
+        if not may_return or (inbound.reassembly.held_bytes and was_acknowledged):
+            del self._closed_sessions[node_id]
+
+    def replace(self, link: Link) -> Link:
+        """Replace a link whose session the peer has refused, and report what was not acknowledged."""
+        self.close(
+            link.node_id,
+            f"node {link.node_id} rejected this node's session: that node has restarted, or a message exceeded its "
+            "size limit",
+        )
+        return self._new_link(link.node_id, 0)  # The peer's incarnation is unknown until it responds.
+
+    def set_incarnation(self, reason: str) -> None:
+        """Close all links. New sessions are numbered from this node's new, greater incarnation."""
+        self._last_session = max(self._last_session, self.runtime.incarnation - 1)
+        for node_id in list(self.by_node):
+            self.close(node_id, reason)
+            self.renew(node_id)
+
+    def leave(self) -> None:
+        """End all sessions, and open no more connections."""
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
+        for link in self.all():
+            link.leave(PeerLost("this node has left the mesh"))
+        self.by_node.clear()
+        self._awake.clear()
+        self._addresses.clear()  # Without an address, later links cannot open a socket.
+
+
+class AddressFinder:
+    """Asks the control plane for the addresses of peers, once there is something to send to them.
+
+    In a wide mesh, the addresses of most members are unknown at first. ``want`` may be called at any rate: the control
+    plane is asked at once, and then with exponential backoff. The search ends when the calls stop.
+    """
+
+    def __init__(self, find: Callable[[str], None], clock: Callable[[], float]) -> None:
+        """``find`` asks the control plane, which reports the address later, or stays silent if the search fails."""
+        self._find = find
+        self._clock = clock
+        self._searches: dict[str, _AddressSearch] = {}
+
+    def want(self, node_id: str) -> float:
+        """Request a node's address, unless that was done recently. Returns the earliest time of the next request."""
+        now = self._clock()
+        search = self._searches.setdefault(node_id, _AddressSearch(now, 0.0))
+        if now >= search.again_at:
+            search.wait_s = SEARCH_BACKOFF.longer(search.wait_s)
+            search.again_at = now + search.wait_s
+            self._find(node_id)
+        return search.again_at
+
+    def forget(self, node_id: str) -> None:
+        """Let the next ``want`` ask at once: the address is known now, or the node has restarted."""
+        self._searches.pop(node_id, None)
+
+
+class _AddressSearch(Struct):
+    again_at: float
+    wait_s: float

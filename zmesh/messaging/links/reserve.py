@@ -1,0 +1,60 @@
+"""The reserve with which urgent messages pass a link that other messages have filled."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
+from zmesh.base.model import MessagePriority
+from zmesh.messaging.outbox import WaitingSender
+from zmesh.messaging.protocol.backpressure import PriorityQueue
+from zmesh.messaging.protocol.session import SendSession
+
+HIGH: Final = int(MessagePriority.HIGH)
+CRITICAL: Final = int(MessagePriority.CRITICAL)
+
+
+class UrgentReserve:
+    """Lets HIGH and CRITICAL records exceed the credit and the congestion window by a small amount.
+
+    Each urgent priority has its own reserve, which is renewed only when the congestion window has room again. So a
+    flood of urgent messages neither builds a queue nor starves other messages.
+    """
+
+    def __init__(self, sending: SendSession) -> None:
+        self._sending = sending
+        self.used_bytes: dict[int, int] = {}  # The key is the priority.
+
+    def renew(self) -> None:
+        self.used_bytes.clear()
+
+    def take(self, priority: int, size: int) -> bool:
+        """Return whether a record may be sent although the link has no room, and charge the reserve if so."""
+        return (
+            priority >= HIGH and self._sending.room_bytes > -RESERVE_BYTES and self.take_ignoring_credit(priority, size)
+        )
+
+    def take_ignoring_credit(self, priority: int, size: int) -> bool:
+        if priority < HIGH:
+            return False
+        if self._sending.path_room_bytes > 0:
+            return True
+        used = self.used_bytes.get(priority, 0)
+        if used >= max(INLINE_BYTES, self._sending.congestion.chunk_bytes):
+            return False
+        self.used_bytes[priority] = used + size + RECORD_OVERHEAD_BYTES
+        return True
+
+    def bytes_left(self, priority: int, room: int) -> int:
+        """How many bytes this urgent priority may send, if pending records and woken senders leave ``room`` bytes."""
+        credit = self._sending.room_bytes
+        path_room = self._sending.path_room_bytes
+        promised = min(credit, path_room) - room
+        unused = max(INLINE_BYTES, self._sending.congestion.chunk_bytes) - self.used_bytes.get(priority, 0)
+        return min(credit - promised + RESERVE_BYTES, max(0, path_room - promised) + unused)
+
+    def admits_any(self, waiters: PriorityQueue[WaitingSender], room: int) -> bool:
+        """Whether an urgent sender is waiting whose priority has some reserve left."""
+        if waiters.first(CRITICAL) is not None and self.bytes_left(CRITICAL, room) > 0:
+            return True
+        return waiters.first(HIGH) is not None and self.bytes_left(HIGH, room) > 0
