@@ -1,8 +1,15 @@
-"""What a process costs that only calls: ``zmesh.connect()`` beside nats-py, in one run.
+"""Compares the start time, memory and idle CPU time of ``zmesh.connect()`` with those of nats-py.
 
-It measures a script's time to its first result, many scripts at once, the memory and CPU time of idle clients, and one
-blocking call to a function on another node, attached and with an own node. Scripts run with ``python -S`` and only
-their own packages: nats-py starts half as fast if it finds aiohttp. Linux only, because it reads /proc.
+Run: ``python perf/clients.py``. NATS is downloaded into ``build/rivals``, unless you pass ``--rival none``.
+
+The zmesh clients attach to a running ``zmesh-node``. The benchmark measures:
+
+- the time until one script has its first result, and the same for many scripts that start at once;
+- the private memory and the CPU time of idle clients;
+- a blocking call to a function on another node, from an attached client and from a client with its own node.
+
+Scripts run with ``python -S`` and only their own packages, because aiohttp would double the start time of nats-py. The
+benchmark reads /proc, so it needs Linux.
 """
 
 from __future__ import annotations
@@ -25,7 +32,7 @@ from typing import NamedTuple
 import msgspec
 from harness.compare_run import install, versions
 from harness.rivals import RIVALS, RivalMissing, running
-from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script
+from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script, script_parser
 from harness.servers import SERVERS
 
 from zmesh.base.process.open_files import raise_file_limit
@@ -121,7 +128,7 @@ def first_line(process: subprocess.Popen[str]) -> str:
 
 @contextlib.contextmanager
 def serving(system: System, ready: str, *arguments: str) -> Iterator[int]:
-    """Run a server, from the line of its output that has the word ``ready``. Yields its process id."""
+    """Start a server, wait until it prints a line that contains ``ready``, and yield its process id."""
     with system.start(*arguments) as server:
         assert server.stdout is not None
         reader = threading.Thread(target=server.stdout.read)  # a node would block once the pipe is full
@@ -138,7 +145,7 @@ def serving(system: System, ready: str, *arguments: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _scripts(system: System, count: int) -> Iterator[tuple[list[subprocess.Popen[str]], float]]:
-    """Start scripts at once. Yields those that have printed their result, and the seconds until the last one has."""
+    """Start ``count`` scripts at once. Yield the successful scripts, and the seconds until the last result."""
     with contextlib.ExitStack() as stack:
         began = time.perf_counter()
         scripts = [stack.enter_context(system.start("-c", *system.script)) for _ in range(count)]
@@ -182,7 +189,10 @@ def _measure_scripts(systems: list[System], options: argparse.Namespace, values:
 
 
 def _measure_calls(zmesh: System, options: argparse.Namespace, values: Values) -> None:
-    """Clients ask the nodes in the order of their names, so they attach to this one, which serves nothing."""
+    """Time calls that cross two nodes.
+
+    Clients try nodes in name order, so they attach to the node "entry", which serves nothing.
+    """
     with serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json", "--name", "entry"):
         for _ in range(options.runs):
             for variant, name in (("attached", ""), ("own node", "own")):
@@ -209,10 +219,10 @@ def print_values(values: Values) -> None:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = script_parser(__doc__)
     parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
-    parser.add_argument("--scripts", type=at_least(1), default=500, help="how many start at once; default: 500")
-    parser.add_argument("--calls", type=at_least(1), default=5000, help="in each run; default: 5000")
+    parser.add_argument("--scripts", type=at_least(1), default=500, help="scripts that start at once; default: 500")
+    parser.add_argument("--calls", type=at_least(1), default=5000, help="calls per run; default: 5000")
     parser.add_argument("--idle-s", type=above_zero, default=5.0, help="how long idle clients are measured; default: 5")
     parser.add_argument("--rival", choices=("nats", "none"), default="nats", help="default: nats, which is fetched")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results of all runs to FILE")

@@ -1,9 +1,15 @@
-"""What a message costs when a program leaves the path of the benchmarks. Run: ``python perf/cliffs.py --quick``.
+"""Measures how much CPU time each option, destination and kind of handler adds to a message.
 
-Two processes, each a node. A figure is the processor time of all threads of both for one message. Each row runs in
-short bursts, and each burst follows one of its table's first row, which is what the benchmarks measure. The ratio is
-the median of these pairs, so it means something on a busy machine too. Journals are in temporary directories: set
-TMPDIR to measure another disk.
+Run: ``python perf/cliffs.py --case sends/64 --quick``.
+
+Two nodes run in separate processes. Each result is their combined CPU time per message. The cases are ``sends/64``,
+``sends/65536`` and ``sends/1048576`` (payload bytes), and ``requests/1`` and ``requests/100`` (requests in flight).
+
+A case is a table whose first row is the baseline: a plain send, or a request with ``timeout_s``, to an agent id. Each
+row alternates with the baseline in bursts of 0.1 s. ``times_by_id`` is the median ratio of these pairs, so it is also
+valid on a busy machine. With ``--against``, ``times_the_other`` is the ratio to the same row in another checkout.
+
+Durable messages are stored in temporary directories. Set TMPDIR to measure another disk.
 """
 
 from __future__ import annotations
@@ -32,7 +38,7 @@ from harness.runner import (
     run_script,
 )
 
-BURST_US = 100_000  # of processor time
+BURST_US = 100_000  # CPU time per burst
 GOALS = [
     Goal(case, "times_by_id", "", at_most=use.at_most, ours=f"{use.name}; ")
     for case, uses in TABLES.items()
@@ -42,12 +48,14 @@ GOALS = [
 
 
 class Pair:
-    """A sender and a receiver in a mesh of their own, until ``stack`` is left."""
+    """A sender and a receiver in a mesh of their own. Both processes stop when ``stack`` closes."""
 
     def __init__(self, stack: ExitStack, setup: str, loop: str, scale: float, checkout: Path | None = None) -> None:
         home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
-        way, loop = TLS if setup == OVER_TLS else UNIX, "asyncio" if setup == OWN_LOOP else loop
-        receiving, sending = (Job(role, 0, 0, 0, pattern=setup, way=way, loop=loop, home=home) for role in ROLES)
+        transport, loop = TLS if setup == OVER_TLS else UNIX, "asyncio" if setup == OWN_LOOP else loop
+        receiving, sending = (
+            Job(role, 0, 0, 0, pattern=setup, transport=transport, loop=loop, home=home) for role in ROLES
+        )
         inside = ["env", f"PYTHONPATH={checkout}"] if checkout else []
         receiver = stack.enter_context(Process(receiving, inside))
         self._sender = stack.enter_context(Process(sending.towards(receiver.ask()), inside))
@@ -56,10 +64,11 @@ class Pair:
         self._counts: dict[tuple[str, str], int] = {}
 
     def measure(self, case: str, use: Use) -> dict[str, float]:
-        """The processor time of each end for one message."""
+        """Run one burst, and return the CPU time per message of the sender and of the receiver."""
         if (case, use.name) not in self._counts:
             count = use.first_count
-            for _ in range(3):  # these warm up too
+            # Calibrate the size of a burst. This also warms up both processes.
+            for _ in range(3):
                 count = max(2, int(BURST_US * self._scale / sum(self._burst(case, use, count).values())))
             self._counts[case, use.name] = count
         return self._burst(case, use, self._counts[case, use.name])
@@ -79,26 +88,25 @@ def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: a
                 other = Pair(stack, setup, loop, options.scale, options.against) if options.against else None
                 for case, use in [row for row in rows if row[1].setup == setup] * options.runs:
                     by_id_us = sum(default.measure(case, next(iter(TABLES[case].values()))).values())
-                    figures = pair.measure(case, use)
-                    own_us = sum(figures.values())
-                    figures["times_by_id"] = own_us / by_id_us
+                    metrics = pair.measure(case, use)
+                    own_us = sum(metrics.values())
+                    metrics["times_by_id"] = own_us / by_id_us
                     if other is not None:
-                        figures["times_the_other"] = own_us / sum(other.measure(case, use).values())
-                    results.add(case, Contender(OURS, f"{use.name}; {loop}", dict, loop), figures)
+                        metrics["times_the_other"] = own_us / sum(other.measure(case, use).values())
+                    results.add(case, Contender(OURS, f"{use.name}; {loop}", dict, loop), metrics)
 
 
 def checkout(text: str) -> Path:
-    """For argparse: the top of a checkout of zmesh."""
+    """Parse an argument that names the root directory of a zmesh checkout."""
     if not Path(text, "zmesh", "__init__.py").is_file():
         raise argparse.ArgumentTypeError(f"{text} has no package zmesh; name the top directory of a checkout")
     return Path(text).resolve()
 
 
 def main(argv: list[str]) -> int:
-    """Run the tables and show them."""
     if play_role(argv, ROLES):
         return 0
-    parser = benchmark_parser("What a message costs when a program leaves the path of the benchmarks.")
+    parser = benchmark_parser(__doc__)
     parser.add_argument("--row", action="append", help="only rows whose name has this text; may be repeated")
     parser.add_argument("--quick", action="store_true", help="shorter bursts; without --row, only rows with a goal")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="measure another checkout too")

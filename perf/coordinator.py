@@ -1,6 +1,10 @@
-"""Work that is done once in the mesh: how long nobody does it after its node was killed; and agents with a key.
+"""Measures the failover of singletons, and the cost and availability of keyed agents (virtual actors).
 
-Run: ``python perf/coordinator.py``. Each node is a process with the defaults, on loopback.
+Run: ``python perf/coordinator.py --runs 1``. Each node is a process with default settings, on loopback.
+
+- ``singleton-killed``: the time from ``kill -9`` of a singleton's node until another of ten nodes runs it.
+- ``keyed-lookup``: the CPU time of a request to one of 100,000 keyed agents, relative to a request by agent id.
+- ``keyed-restarts``: the latency and the failures of requests during rolling restarts of five nodes.
 """
 
 from __future__ import annotations
@@ -42,12 +46,13 @@ from zmesh.state.api.strong_keys import StrongValue
 KILLED, LOOKED_UP, RESTARTED = "singleton-killed", "keyed-lookup", "keyed-restarts"
 NODES = 10
 POLL_S = 0.002
-SETTLED_S = 3.0  # between two kills: the node is back, and has its place in the queue
-SERVERS = 5  # of keyed agents
+# This pause between kills lets the restarted node rejoin the singleton's queue of candidates.
+SETTLED_S = 3.0
+SERVERS = 5  # nodes that host keyed agents
 KEYS = 100_000
 IN_FLIGHT = 64
-BATCH = 1000  # keys that are asked for the first time at once
-ROUNDS = 5  # of requests by id and by key
+BATCH = 1000  # agents that are activated concurrently
+ROUNDS = 5
 PACE_S = 0.002
 GOALS = (
     Goal(KILLED, "p50_s", "", at_most=1.0),
@@ -62,7 +67,7 @@ GOALS = (
 
 
 def offer(channel: Channel, job: Job) -> None:
-    """A node that offers the work, and notes in a file when it begins."""
+    """Run a candidate for the singleton, which logs each of its starts to a file."""
     run_on_loop(job.loop, _offer(channel, job))
 
 
@@ -83,16 +88,16 @@ def _log_of(home: str) -> Path:
 
 
 def measure_killed(job: Job) -> Measured:
-    """Kill whoever does the work, again and again."""
+    """Repeatedly kill the node that runs the singleton, and measure each outage."""
     outages_ns = []
     with Group.of(job, NODES) as group:
         log = _log_of(group.job.home)
         for number in range(job.count):
-            holder, _ = _beginning(log, number)
+            holder, _ = _wait_for_start(log, number)
             time.sleep(SETTLED_S)
             killed_ns = time.monotonic_ns()
             group.processes[holder].signal(signal.SIGKILL)
-            _, began_ns = _beginning(log, number + 1)
+            _, began_ns = _wait_for_start(log, number + 1)
             outages_ns.append(began_ns - killed_ns)
             group.restart(holder)
     values = latency_values(outages_ns)
@@ -104,8 +109,8 @@ def measure_killed(job: Job) -> Measured:
     }
 
 
-def _beginning(log: Path, number: int) -> tuple[int, int]:
-    """Who began the work for the ``number``-th time, and when."""
+def _wait_for_start(log: Path, number: int) -> tuple[int, int]:
+    """Wait for the singleton's start with this index, and return the node's number and the start time."""
     deadline = time.monotonic() + RUN_S
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError):
@@ -114,20 +119,17 @@ def _beginning(log: Path, number: int) -> tuple[int, int]:
                 node, began_ns = lines[number].split()
                 return int(node), int(began_ns)
         time.sleep(POLL_S)
-    raise SideFailed("nobody does the work")
+    raise SideFailed("no node has started the singleton")
 
 
-# -- agents with a key -------------------------------------------------------------------------------------------------
+# -- keyed agents ------------------------------------------------------------------------------------------------------
 
 
 class Echo:
-    """Answers with what it was asked."""
-
     def __init__(self, key: str, state: StrongValue) -> None:
-        """It remembers nothing."""
+        """Ignore the key and the state."""
 
     def handle(self, message: zmesh.AgentMessage) -> bytes:
-        """Answer at once."""
         return message.payload
 
 
@@ -138,7 +140,7 @@ def _config(job: Job) -> zmesh.NetworkConfig:
 
 
 def serve(channel: Channel, job: Job) -> None:
-    """Offer the agents, and one with an id, until told to leave."""
+    """Serve the keyed agents and one ordinary agent, until the script tells this node to leave."""
 
     async def main() -> None:
         async with zmesh.AgentNetwork(_config(job)) as network:
@@ -151,7 +153,7 @@ def serve(channel: Channel, job: Job) -> None:
 
 
 def look_up(channel: Channel, job: Job) -> None:
-    """Ask agents by their ids and by their keys, in turns."""
+    """Alternate between rounds of requests by agent id and rounds of requests by key."""
 
     async def main() -> None:
         async with zmesh.AgentNetwork(_config(job)) as network:
@@ -160,7 +162,8 @@ def look_up(channel: Channel, job: Job) -> None:
                 await network.registry.wait_for_agent(number + 1)
             channel.tell(joined=1)
             payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
-            ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]  # in as irregular an order as the keys' nodes
+            # Requests by id must visit the nodes in as irregular an order as requests by key.
+            ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
 
             async def by_id(first: int) -> None:
                 for number in range(first, job.count, job.in_flight):
@@ -170,7 +173,8 @@ def look_up(channel: Channel, job: Job) -> None:
                 for number in range(first, job.count, job.in_flight):
                     await agents.request(keys[number % len(keys)], payload, timeout_s=RUN_S)
 
-            for at in range(0, len(keys), BATCH):  # all of them run
+            # Activate every agent before the measurement.
+            for at in range(0, len(keys), BATCH):
                 await asyncio.gather(*(agents.request(key, timeout_s=RUN_S) for key in keys[at : at + BATCH]))
             while True:
                 for ask in (by_id, by_key):
@@ -181,8 +185,8 @@ def look_up(channel: Channel, job: Job) -> None:
     run_on_loop(job.loop, main())
 
 
-def ask_on(channel: Channel, job: Job) -> None:
-    """Ask agents by their keys until told to stop; how long that took, and how often it failed."""
+def request_until_stopped(channel: Channel, job: Job) -> None:
+    """Send requests by key until told to stop, and then report the latencies and failures."""
 
     async def main() -> None:
         async with zmesh.AgentNetwork(_config(job)) as network:
@@ -207,7 +211,7 @@ def ask_on(channel: Channel, job: Job) -> None:
 
 
 def measure_lookup(job: Job) -> Measured:
-    """The CPU time of all processes for requests by key, and for as many by id."""
+    """Compare the CPU time of all processes for requests by key and for requests by agent id."""
     used_ns = [0, 0]
     with Group.of(job, SERVERS) as group:
         client = group.start(SERVERS, "coordinator.look_up")
@@ -222,30 +226,31 @@ def measure_lookup(job: Job) -> Measured:
 
 
 def measure_restarts(job: Job) -> Measured:
-    """Stop and start each server in turn, while a client asks."""
+    """Restart each server in turn while a client sends requests."""
     with Group.of(job, SERVERS) as group:
         client = group.start(SERVERS, "coordinator.ask_on")
         group.processes.append(client)
         for _ in range(job.count):
             for number in range(SERVERS):
-                group.processes[number].tell()  # it leaves, and hands its agents over
+                # The node shuts down gracefully, and hands over its agents.
+                group.processes[number].tell()
                 group.processes[number].__exit__(None, None, None)
                 group.processes[number] = group.start(number)
         client.tell()
-        said = client.ask(RUN_S)
-        return {"lost": said["lost"]} | {f"{name}_s": said[f"{name}_us"] / 1e6 for name in ("p50", "p99", "max")}
+        report = client.ask(RUN_S)
+        return {"lost": report["lost"]} | {f"{name}_s": report[f"{name}_us"] / 1e6 for name in ("p50", "p99", "max")}
 
 
 ROLES: dict[str, Role] = {
     "coordinator.offer": offer,
     "coordinator.serve": serve,
     "coordinator.look_up": look_up,
-    "coordinator.ask_on": ask_on,
+    "coordinator.ask_on": request_until_stopped,
 }
 
 
 def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measured], Job]]:
-    """All there are, by name."""
+    """Return the measuring function and the parameters of each case."""
 
     def scaled(count: int, least: int = 1) -> int:
         return max(least, round(count * options.scale))
@@ -261,10 +266,9 @@ def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measur
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    options = benchmark_parser("Work that is done once in the mesh: ten nodes on loopback.").parse_args(argv)
+    options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, (measure, job) in cases(options).items():
         if results.wants(case):

@@ -1,15 +1,22 @@
-"""Durable messages a second, beside what other servers keep on the disk. Run: ``python perf/durable.py``.
+"""Measures the throughput and latency of durable messages, or tests them with crashes.
 
-Two processes, each a node, on this machine: ``unix`` over Unix sockets, as nodes of one machine talk; ``tls`` and
-``curve`` encrypted, as machines do. A message is one ``await agent.send(..., durable=True)`` and one wait for its
-receipt: ``delivered`` is after an fsync at both ends, ``handled`` when the handler has returned. ``--rival redis``
-(nats, etcd; again for each) runs a server in the same rounds, and installs it first into ``build/rivals``. Servers
-talk over TCP without encryption, so only ``unix`` is divided by them.
+Run: ``python perf/durable.py --transport unix``. Two nodes run in separate processes. A message has 256 B, and is
+delivered once both nodes have fsynced it.
 
-``--soak SECONDS`` and ``--messages N`` kill and stop both processes at random moments instead, until one of the two is
-reached, or SIGTERM comes. ``--queue N`` publishes N messages to a queue over five nodes that are killed in turn.
-``--profile`` says where the time goes. Journals and servers' data are in temporary directories: set TMPDIR to measure
-another disk.
+- ``delivered/256``: 1,000 tasks each send a message, wait until it is delivered, and repeat.
+- ``handled/256``: the same, but each task waits until the handler has returned.
+- ``one-at-a-time/256``: the latency of one delivery, also relative to appending and fsyncing 4 KiB.
+
+``--rival`` adds a single Redis (streams, ``appendfsync always``), NATS JetStream or etcd server to ``delivered/256``,
+and downloads it into ``build/rivals``. Their clients write pre-encoded bytes to unencrypted TCP sockets, so only the
+``unix`` transport is compared with them. All data is in temporary directories. Set TMPDIR to measure another disk.
+
+In the crash tests, handlers commit each message to a database with ``zmesh.once``. None may be lost or applied twice.
+
+- ``--soak SECONDS`` and ``--messages N`` kill the sender and the receiver, or suspend them for up to a minute, at
+  random intervals of 0.2 to 30 s. They also check the order of the messages. SIGTERM ends the faults early.
+- ``--queue N`` makes five nodes publish to a queue group and consume from it. They are killed in turn, and restarted
+  after 0.5 s or 14 s.
 """
 
 from __future__ import annotations
@@ -42,7 +49,7 @@ from harness.runner import (
     STALL_S,
     START_S,
     TCP,
-    WAYS,
+    TRANSPORTS,
     Channel,
     Contender,
     Goal,
@@ -66,21 +73,23 @@ from zmesh.base.sqlite.journal import Journal
 
 # -- the sides ---------------------------------------------------------------------------------------------------------
 
-# The receiving side is that of the one-way benchmark: a durable message comes to the same handler.
+# The receiver is the same as in ``throughput.py``, because durable messages need no special handler.
 
-UNTIL_HANDLED = "handled"  # the pattern of a job that waits for the handler's return; any other: for ``delivered``
+# With this ``Job.pattern``, the sender waits for ``handled()`` instead of ``delivered()``.
+UNTIL_HANDLED = "handled"
 PAGE_BYTES = 4096
-SYNCS = 200  # before, and again after, what they are compared with
+# This many fdatasync calls are timed before the messages, and again after them.
+SYNCS = 200
 PROFILE_LINES = 25
 
 
 @side
 async def send_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """``in_flight`` tasks, each sending a message and waiting for its receipt."""
+    """Run ``job.in_flight`` tasks, each of which sends a message and waits for its receipt before the next."""
     agent = await _ready(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         ended = await _send_all(agent, job, job.count, job.size)
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
         values = watch.values()
@@ -107,19 +116,19 @@ async def _send_some(agent: zmesh.Agent, payload: bytes, count: int, pattern: st
         try:
             await (receipt.handled(STALL_S) if pattern == UNTIL_HANDLED else receipt.delivered())
         except (zmesh.RequestTimeout, zmesh.MessageFailed):
-            continue  # counted: it is missing from the ended
+            continue  # The message is reported as lost.
         ended += 1
     return ended
 
 
 @side
 async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """One message at a time, to its receipt; and what one fdatasync takes beside the journals."""
+    """Time the delivery of one message at a time, and an fdatasync on the same disk."""
     agent = await _ready(network)
     await _one_by_one(agent, job.warmup, job.size - 1)
     await channel.wait_async()
     syncs_ns = _fdatasyncs(Path(job.home))
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         samples_ns = await _one_by_one(agent, job.count, job.size)
         values = watch.values()
     syncs_ns += _fdatasyncs(Path(job.home))
@@ -139,7 +148,7 @@ async def _one_by_one(agent: zmesh.Agent, count: int, size: int) -> list[int]:
 
 
 def _fdatasyncs(directory: Path) -> list[int]:
-    """What an append of a page and its fdatasync take, some times over."""
+    """Repeatedly append a page to a file and sync it, and return the durations in nanoseconds."""
     file = os.open(directory / "appended", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     page, samples_ns = bytes(PAGE_BYTES), []
     try:
@@ -153,12 +162,12 @@ def _fdatasyncs(directory: Path) -> list[int]:
     return samples_ns
 
 
-# -- where the time goes -----------------------------------------------------------------------------------------------
+# -- profiling ---------------------------------------------------------------------------------------------------------
 
 
 @side
 async def profiled_receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The receiver, with a report on standard error: of the warm-up too."""
+    """Run the receiver, and print its profile to standard error. The profile includes the warm-up."""
     tally = Tally(channel, job)
     await network.register_agent(LISTENING, handler=tally.handle)
     announce(network, channel)
@@ -169,11 +178,11 @@ async def profiled_receive(network: zmesh.AgentNetwork, channel: Channel, job: J
 
 @side
 async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The sender, with a report on standard error."""
+    """Run the sender, and print its profile to standard error."""
     agent = await _ready(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         with _reported(job, job.count):
             ended = await _send_all(agent, job, job.count, job.size)
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
@@ -183,7 +192,7 @@ async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job)
 
 @contextmanager
 def _reported(job: Job, messages: int) -> Iterator[None]:
-    """CPU time by thread, and messages a commit; with ``subscribers`` set, the profile of the event loop's thread."""
+    """Print the block's CPU time by thread and its messages per commit. ``job.subscribers`` enables cProfile."""
     profile = cProfile.Profile() if job.subscribers else None
     commits, before, process = _commits(), thread_ns(), time.process_time_ns()
     if profile is not None:
@@ -194,17 +203,18 @@ def _reported(job: Job, messages: int) -> Iterator[None]:
     used = {name: ns - before.get(name, 0) for name, ns in thread_ns().items()}
     used["ZeroMQ and others"] = time.process_time_ns() - process - sum(used.values())
     report = io.StringIO()
-    print(f"\n{job.role}{', under cProfile' if profile else ''}: CPU us a message", file=report)
+    print(f"\n{job.role}{', under cProfile' if profile else ''}: CPU us per message", file=report)
     for name, ns in used.items():
         print(f"  {name:20} {ns / 1000 / messages:8.2f}", file=report)
-    print(f"  messages a commit {messages / max(1, _commits() - commits):,.0f}", file=report)
+    print(f"  messages per commit {messages / max(1, _commits() - commits):,.0f}", file=report)
     if profile is not None:
         pstats.Stats(profile, stream=report).strip_dirs().sort_stats("tottime").print_stats(PROFILE_LINES)
-    sys.stderr.write(report.getvalue())  # at once: the other side writes there too
+    # A single write keeps this report from interleaving with that of the other process.
+    sys.stderr.write(report.getvalue())
 
 
 def thread_ns() -> dict[str, int]:
-    """CPU time of each thread that Python knows."""
+    """Return the CPU time of each Python thread, by name."""
     return {
         thread.name: time.clock_gettime_ns(time.pthread_getcpuclockid(thread.ident))
         for thread in threading.enumerate()
@@ -240,7 +250,7 @@ GOALS = (
 
 
 def measure_many(receiver: Job, sender: Job) -> Measured:
-    """Many in flight: from the first send to the last receipt."""
+    """Measure the throughput from the first send to the last receipt."""
     sent, received = run_one_way(receiver, sender)
     ended = float(sent["received"])
     return {
@@ -252,56 +262,59 @@ def measure_many(receiver: Job, sender: Job) -> Measured:
 
 
 def measure_one(receiver: Job, sender: Job) -> Measured:
-    """One at a time: from the send to its receipt."""
-    said, _ = run_one_way(receiver, sender)
-    p50, p99, fdatasync = (float(said[name]) for name in ("p50_us", "p99_us", "fdatasync_p50_us"))
+    """Measure the latency from a send to its receipt."""
+    report, _ = run_one_way(receiver, sender)
+    p50, p99, fdatasync = (float(report[name]) for name in ("p50_us", "p99_us", "fdatasync_p50_us"))
     return {
         "p50_us": p50,
         "p99_us": p99,
         "fdatasync_p50_us": fdatasync,
         "p50_in_fdatasyncs": p50 / fdatasync,
         "p99_in_fdatasyncs": p99 / fdatasync,
-        "cpu_percent_sender": float(said["cpu_percent"]),
+        "cpu_percent_sender": float(report["cpu_percent"]),
     }
 
 
 def measure_server(rival: Rival, job: Job) -> Measured:
-    """One run of a rival."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home:
         return measure_rival(rival, job, Path(home))
 
 
-def many(scale: float, loops: list[str], ways: Sequence[str], rivals: list[str], pattern: str) -> Iterator[Contender]:
-    """zmesh on each loop and way, then the rivals."""
+def many(
+    scale: float, loops: list[str], transports: Sequence[str], rivals: list[str], pattern: str
+) -> Iterator[Contender]:
+    """Yield a zmesh contender for each event loop and transport, and then the other systems."""
     count = max(IN_FLIGHT, int(COUNT * scale))
-    for loop, way in itertools.product(loops, ways):
-        receiver, sender = many_sides(count, loop, pattern, way)
-        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_many, receiver, sender), loop, way)
+    for loop, transport in itertools.product(loops, transports):
+        receiver, sender = many_sides(count, loop, pattern, transport)
+        yield Contender(
+            "zmesh", f"durable,{transport},{loop}", partial(measure_many, receiver, sender), loop, transport
+        )
     for rival in (RIVALS[name] for name in rivals):
         most = max(IN_FLIGHT, int(rival.count * scale))
         for connections in rival.connections:
             job = Job(rival.role, most, PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, subscribers=connections)
             variant = f"{rival.variant},{connections}-connections"
-            yield Contender(rival.name, variant, partial(measure_server, rival, job), way=TCP)
+            yield Contender(rival.name, variant, partial(measure_server, rival, job), transport=TCP)
 
 
-def many_sides(count: int, loop: str, pattern: str, way: str) -> tuple[Job, Job]:
-    """Both sides of zmesh."""
-    receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, min(count, WARMUP), loop=loop, way=way)
+def many_sides(count: int, loop: str, pattern: str, transport: str) -> tuple[Job, Job]:
+    """Return the parameters of the receiver and the sender for a throughput case."""
+    receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, min(count, WARMUP), loop=loop, transport=transport)
     return receiver, dataclasses.replace(receiver, role="durable.send_many", in_flight=IN_FLIGHT, pattern=pattern)
 
 
-def one_at_a_time(scale: float, loops: list[str], ways: Sequence[str]) -> Iterator[Contender]:
-    """zmesh on each loop and way."""
-    for loop, way in itertools.product(loops, ways):
+def one_at_a_time(scale: float, loops: list[str], transports: Sequence[str]) -> Iterator[Contender]:
+    """Yield a zmesh contender for each event loop and transport."""
+    for loop, transport in itertools.product(loops, transports):
         count = max(200, int(5000 * scale))
-        receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, 200, loop=loop, way=way)
+        receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, 200, loop=loop, transport=transport)
         sender = dataclasses.replace(receiver, role="durable.send_one")
-        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_one, receiver, sender), loop, way)
+        yield Contender("zmesh", f"durable,{transport},{loop}", partial(measure_one, receiver, sender), loop, transport)
 
 
 def profile(scale: float, loop: str) -> None:
-    """Both sides' threads, without a profiler and then with one; on standard error."""
+    """Print the CPU time of both processes to standard error, first without cProfile and then with it."""
     count = max(IN_FLIGHT, int(COUNT * scale))
     for is_profiled in (0, 1):
         receiver, sender = many_sides(count, loop, DELIVERED, CURVE)
@@ -311,30 +324,28 @@ def profile(scale: float, loop: str) -> None:
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
-    """The command line."""
-    parser = benchmark_parser("Durable messages: two nodes on this machine, a journal each.")
-    parser.add_argument("--way", action="append", choices=WAYS, help="zmesh on this way alone; may be repeated")
+    parser = benchmark_parser(__doc__)
     parser.add_argument(
-        "--rival", action="append", default=[], choices=sorted(RIVALS), help="run it in the same rounds"
+        "--transport", "--way", action="append", choices=TRANSPORTS, help="default: all; may be repeated"
     )
     parser.add_argument(
-        "--soak", type=above_zero, metavar="SECONDS", help="kill both processes at random moments instead"
+        "--rival", action="append", default=[], choices=sorted(RIVALS), help="also measure this system; may be repeated"
     )
-    parser.add_argument("--messages", type=at_least(1), metavar="N", help="the same until so many are handled")
+    parser.add_argument("--soak", type=above_zero, metavar="SECONDS", help="run the crash test for this long")
+    parser.add_argument("--messages", type=at_least(1), metavar="N", help="run the crash test until N are handled")
     parser.add_argument(
-        "--queue", type=at_least(1), metavar="N", help="publish N to a queue, and kill its nodes in turn"
+        "--queue", type=at_least(1), metavar="N", help="run the crash test of a queue group with N messages"
     )
-    parser.add_argument("--seed", type=int, default=1, help="of the moments of --soak (default: 1)")
-    parser.add_argument("--profile", action="store_true", help="say where the time of delivered/256 goes instead")
+    parser.add_argument("--seed", type=int, default=1, help="random seed of the crash tests (default: 1)")
+    parser.add_argument("--profile", action="store_true", help="only print a CPU profile of delivered/256")
     return parser.parse_args(argv)
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES | rivals_module.ROLES | durable_soak.ROLES | queue_soak.ROLES | mesh.ROLES):
         return 0
     options = parse(argv)
-    loops, ways = loop_names(options.loop), options.way or WAYS
+    loops, transports = loop_names(options.loop), options.transport or TRANSPORTS
     if options.soak or options.messages:
         limits = (options.soak or math.inf, options.messages or math.inf)
         return durable_soak.run(*limits, options.seed, loops[0])
@@ -348,9 +359,9 @@ def main(argv: list[str]) -> int:
             RIVALS[name].install()
         results = Results(GOALS, options)
         cases = {
-            DELIVERED: partial(many, options.scale, loops, ways, options.rival, "delivered"),
-            HANDLED: partial(many, options.scale, loops, ways, [], "handled"),
-            ONE: partial(one_at_a_time, options.scale, loops, ways),
+            DELIVERED: partial(many, options.scale, loops, transports, options.rival, "delivered"),
+            HANDLED: partial(many, options.scale, loops, transports, [], "handled"),
+            ONE: partial(one_at_a_time, options.scale, loops, transports),
         }
         for case in (case for case in cases if results.wants(case)):
             run_interleaved(results, case, list(cases[case]()), options.runs)

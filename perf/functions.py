@@ -1,11 +1,24 @@
-"""What typed functions cost, and how they compare with other systems. Run: ``python perf/functions.py``.
+"""Measures remote function calls, and compares them with FastAPI, NATS and gRPC.
 
-- ``cost/...``: the processor time of both ends of a call, as a multiple of a request of bytes by id. Each kind of call
-  runs in short bursts, and each burst follows one of bytes. A run's ratio is the median of these pairs.
-- ``actor/...``: the same for a read-only call of an actor, as a multiple of a function call. One node serves both.
-- ``map/24``: the time of ``map`` over a fast and a slow worker, as a multiple of the best possible.
-- ``async-def/...`` and ``plain-def/...``: calls a second of the same function in zmesh, FastAPI, NATS and gRPC, one at
-  a time and 100 at a time. They are fetched into ``build/rivals``; ``--rival none`` measures zmesh alone.
+Run: ``python perf/functions.py``. The other systems are downloaded into ``build/rivals``, unless you pass
+``--rival none``.
+
+- ``async-def/1``, ``async-def/100``, ``plain-def/1``, ``plain-def/100``: calls per second, with 1 or 100 in flight.
+- ``cost/1``, ``cost/500``, ``cost/1MiB``: the combined CPU time of the caller and the worker, relative to an untyped
+  ``agent.request`` with the same payload. The two alternate in short bursts. The function does no work and never
+  suspends, so the ``async def`` needs no task.
+- ``actor/1``, ``actor/500``: the same for a read-only call of an actor on one worker, relative to a function call.
+- ``map/24``: the duration of a ``map`` of 24 calls, relative to the best possible schedule. Two workers with
+  ``concurrency=1`` take 0.1 s and 0.4 s per call.
+
+In the comparison, one process serves ``shorten(text: str, max_chars: int) -> Summary``, and another calls it for one
+second. All systems use TLS on loopback and the same event loop, validate arguments and results, and set deadlines.
+
+- zmesh: ``network.remote(shorten)`` without options, also over a Unix socket. A plain ``def`` has 32 threads.
+- FastAPI: pydantic models, and one uvicorn worker with httptools and no access log. A plain ``def`` has 40 threads.
+  Each calling task has an httpx client with an open connection, and the results include the time spent in httpx.
+- NATS: ``nats.micro`` with msgspec and MessagePack, for ``async def`` only. nats-server is a third process.
+- gRPC: unary ``grpc.aio`` calls on one channel, with protobuf. A plain ``def`` uses ``grpc.server`` with 32 threads.
 """
 
 from __future__ import annotations
@@ -17,19 +30,18 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """A side of zmesh. The other systems' sides do not import it, so their garbage collectors do not visit it."""
+    """Run a zmesh role. The late import keeps zmesh from slowing the other systems' garbage collection."""
     from harness import functions_ours
 
     functions_ours.ROLES[job.role](channel, job)
 
 
 def main(argv: list[str]) -> int:
-    """Play a side, or do what the command line says."""
     if play_role(argv, defaultdict[str, Role](lambda: play_ours, functions_rivals.ROLES)):
         return 0
     from harness.functions_run import run
 
-    return run(argv)
+    return run(argv, __doc__)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,15 @@
-"""The gateway's WebSocket and its ZeroMQ frontend. Run: ``python perf/gateway.py``.
+"""Measures the gateway's WebSocket server and its ZeroMQ frontend.
 
-``requests/1000``: a thousand connections, each with one request at a time, to an agent on the gateway's node; beside a
-bare server on the same libraries, which answers the same JSON by itself. ``group/1000``: one agent publishes to a
-thousand connections, of which ten stand still and never read; ``lost`` counts what did not reach the others,
-``megabytes_grown`` what the server's memory grew by. ``idle/1000``: the processor time of a node without a gateway, of
-one with it, and of one to which a thousand clients are connected. The clients are sockets in one other process.
+Run: ``python perf/gateway.py``. One process runs the gateway's node, and another opens all connections. The WebSockets
+do not use TLS. ``--clients`` changes the number 1000 in the names of the cases.
 
-``calls/1`` and ``calls/64``: one connection calls a function on the gateway's node, with that many calls in flight,
-over ZeroMQ and over the WebSocket. Only ZeroMQ is encrypted.
+- ``requests/1000``: each connection sends one request at a time to an agent on the gateway's node. The baseline is a
+  bare server with the same libraries and settings, which returns the same JSON directly.
+- ``group/1000``: an agent publishes 4 KB messages to all connections, ten of which never read. ``lost`` counts the
+  messages that the other connections missed, and ``megabytes_grown`` is the growth of the server's memory.
+- ``idle/1000``: the CPU time of a node without a gateway, with a gateway, and with idle clients.
+- ``calls/1``, ``calls/64``: one connection calls a function with that many calls in flight, over ZeroMQ (encrypted) and
+  over a WebSocket.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.security import Tokens
 
-STILL: Final = 10  # clients that never read
+STALLED_CLIENTS: Final = 10  # clients that never read
 IDLE_S: Final = 4.0
 GROUP: Final = "group"
 PING: Final = 0x89
@@ -79,7 +81,7 @@ GOALS: Final = (
 
 
 def serve_zmesh(channel: Channel, job: Job) -> None:
-    """A node with a gateway. Publishes to the group when it is told to."""
+    """Run a node with a gateway. In the group case, publish when the script says so."""
     run_on_loop(job.loop, _serve_zmesh(channel, job))
 
 
@@ -111,7 +113,7 @@ async def _serve_zmesh(channel: Channel, job: Job) -> None:
 
 
 def serve_bare(channel: Channel, job: Job) -> None:
-    """Starlette on uvicorn with the gateway's settings, which answers requests in the same JSON by itself."""
+    """Run the baseline: Starlette on uvicorn with the gateway's settings, returning the same JSON directly."""
 
     async def answer_all(client: WebSocket) -> None:
         await client.accept()
@@ -149,14 +151,14 @@ def serve_bare(channel: Channel, job: Job) -> None:
 
 
 def frame(text: str) -> bytes:
-    """A WebSocket message of a client. A mask of zeros changes nothing."""
+    """Encode a client's WebSocket text frame. The mask is zero, so it leaves the payload unchanged."""
     data = text.encode()
     size = bytes([0x80 | len(data)]) if len(data) < 126 else b"\xfe" + struct.pack("!H", len(data))
     return b"\x81" + size + bytes(4) + data
 
 
 class Client:
-    """One connection, without a library: a thousand of them must cost less than the server."""
+    """A minimal WebSocket client. It uses no library, because a thousand clients must cost less than the server."""
 
     def __init__(self, address: str, token: str) -> None:
         host, _, port = address.rpartition(":")
@@ -169,14 +171,14 @@ class Client:
         assert b" 101 " in self.socket.recv(4096)
         self._rest = b""
         self.requests = 0
-        self.received = 0  # ops that count
+        self.received = 0  # operations that need an acknowledgement
         self.published = 0
         self._reported = 0
         self.socket.sendall(frame(json.dumps({"op": "hello", "token": token})))
         self.read()
 
     def read(self) -> int:
-        """Take what has come. Returns how many messages it was."""
+        """Read from the socket once, and return the number of complete messages other than pings."""
         data = self._rest + self.socket.recv(1 << 18)
         messages = begin = 0
         while len(data) - begin >= 2:
@@ -196,12 +198,12 @@ class Client:
         return messages
 
     def ask(self, text: str, to: str = "7") -> None:
-        """Make the next request, and acknowledge what has come from time to time."""
+        """Send the next request, together with an acknowledgement if one is due."""
         self.requests += 1
         self.socket.send(frame(f'{{"op":"request","id":{self.requests},"to":"{to}","text":"{text}"}}') + self.report())
 
     def report(self) -> bytes:
-        """An acknowledgement where one is due."""
+        """Return an acknowledgement frame if one is due, and otherwise empty bytes."""
         if self.received - self._reported < 32:
             return b""
         self._reported = self.received
@@ -209,22 +211,22 @@ class Client:
 
 
 def ask(channel: Channel, job: Job) -> None:
-    """Requests over all connections, one at a time on each."""
+    """Send requests on all connections, with one in flight on each."""
     with ExitStack() as stack:
         clients = _connect(stack, job)
         poll, text = _poll(clients.values()), "x" * job.size
         for client in clients.values():
             client.ask(text)
-        _ask_on(clients, poll, text, job.warmup)
+        _complete_requests(clients, poll, text, job.warmup)
         channel.tell(ready=1)
         channel.wait()
         started_ns = time.monotonic_ns()
-        _ask_on(clients, poll, text, job.count)
+        _complete_requests(clients, poll, text, job.count)
         channel.tell(requests_per_second=job.count / (time.monotonic_ns() - started_ns) * 1e9)
         channel.wait()
 
 
-def _ask_on(clients: Mapping[int, Client], poll: select.epoll, text: str, count: int) -> None:
+def _complete_requests(clients: Mapping[int, Client], poll: select.epoll, text: str, count: int) -> None:
     ended = 0
     while ended < count:
         ready = poll.poll(STALL_S)
@@ -236,7 +238,6 @@ def _ask_on(clients: Mapping[int, Client], poll: select.epoll, text: str, count:
 
 
 def call_over_websocket(channel: Channel, job: Job) -> None:
-    """Call a function over one WebSocket."""
     client = Client(job.address, job.server_key)
     arguments = json.dumps({"text": "x" * job.size}).replace('"', '\\"')
 
@@ -250,7 +251,6 @@ def call_over_websocket(channel: Channel, job: Job) -> None:
 
 
 def call_over_zeromq(channel: Channel, job: Job) -> None:
-    """Call a function over one DEALER socket."""
     arguments = json.dumps({"text": "x" * job.size}).encode()
     more = int(zmq.SNDMORE)
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
@@ -258,7 +258,7 @@ def call_over_zeromq(channel: Channel, job: Job) -> None:
         dealer.linger = 0
         dealer.connect(job.address)
 
-        # Like the WebSocket's client, this one must cost less than the server, so it avoids the multipart methods.
+        # The client must cost less than the server, so it avoids pyzmq's slow multipart methods.
         def send() -> None:
             dealer.send(b"MDPC01", more)
             dealer.send(b"echo", more)
@@ -292,15 +292,16 @@ def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive:
     channel.wait()
 
 
-def hear(channel: Channel, job: Job) -> None:
-    """Join a group with all connections, and read with all but ``STILL``."""
+def subscribe(channel: Channel, job: Job) -> None:
+    """Subscribe on all connections, and read from all except the stalled clients."""
     with ExitStack() as stack:
         clients = _connect(stack, job)
         for client in clients.values():
             client.socket.sendall(frame('{"op":"join","id":1,"group":"news"}'))
             client.read()
-            client.received = 1  # that it has joined
-        reading = dict(list(clients.items())[STILL:])
+            # The reply to the join also counts toward acknowledgements.
+            client.received = 1
+        reading = dict(list(clients.items())[STALLED_CLIENTS:])
         poll, wanted = _poll(reading.values()), len(reading) * job.count
         channel.tell(ready=1)
         channel.wait()
@@ -318,7 +319,7 @@ def hear(channel: Channel, job: Job) -> None:
 
 
 def idle(channel: Channel, job: Job) -> None:
-    """Be connected."""
+    """Open the connections, and send nothing more."""
     with ExitStack() as stack:
         _connect(stack, job)
         channel.tell(ready=1)
@@ -346,16 +347,15 @@ ROLES: Final[dict[str, Role]] = {
     "gateway.ask": ask,
     "gateway.websocket": call_over_websocket,
     "gateway.zeromq": call_over_zeromq,
-    "gateway.hear": hear,
+    "gateway.hear": subscribe,
     "gateway.idle": idle,
 }
 
 
-# -- what is measured --------------------------------------------------------------------------------------------------
+# -- measurements ------------------------------------------------------------------------------------------------------
 
 
 def measure_requests(server: Job, client: Job) -> Measured:
-    """One run of requests."""
     with _sides(server, client) as (serving_side, asking):
         asking.ask()
         before = _cpu_s(serving_side.pid)
@@ -366,25 +366,23 @@ def measure_requests(server: Job, client: Job) -> Measured:
 
 
 def measure_group(server: Job, client: Job) -> Measured:
-    """One run of a group."""
-    with _sides(server, client) as (serving_side, hearing):
-        hearing.ask()
+    with _sides(server, client) as (serving_side, subscribers):
+        subscribers.ask()
         before, began_s = _memory_mb(serving_side.pid, "VmRSS"), _cpu_s(serving_side.pid)
-        hearing.tell()
+        subscribers.tell()
         serving_side.tell()
-        said = hearing.ask(RUN_S)
+        report = subscribers.ask(RUN_S)
         grown = _memory_mb(serving_side.pid, "VmHWM") - before
         spent_s = _cpu_s(serving_side.pid) - began_s
     return {
-        "messages_per_second": said["messages_per_second"],
-        "lost": said["lost"],
+        "messages_per_second": report["messages_per_second"],
+        "lost": report["lost"],
         "megabytes_grown": grown,
         "cpu_us_per_message": spent_s / (client.count * client.in_flight) * 1e6,
     }
 
 
 def measure_idle(server: Job, client: Job | None) -> Measured:
-    """One run of doing nothing."""
     with _sides(server, client) as (serving_side, connected):
         if connected is not None:
             connected.ask()
@@ -396,7 +394,7 @@ def measure_idle(server: Job, client: Job | None) -> Measured:
 
 @contextmanager
 def _sides(server: Job, client: Job | None) -> Iterator[tuple[Process, Any]]:
-    """Both processes; the second is None where there are no clients."""
+    """Start and yield the server and the client process. The client is None if the case has none."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, Process(server.at_home(home)) as serving_side:
         address = serving_side.ask()
         if client is None:
@@ -415,31 +413,20 @@ def _cpu_s(pid: int) -> float:
 
 
 def _memory_mb(pid: int, name: str) -> float:
-    """The memory of a process now (VmRSS), or the most that it has had (VmHWM)."""
+    """Return a process's current (VmRSS) or peak (VmHWM) resident memory."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.partition(f"{name}:")[2].split()[0]) / 1000
 
 
 def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Contender]]]:
-    """The cases, each with its contenders."""
+    """Yield the name and the contenders of each case."""
     job = partial(Job, size=64, in_flight=clients, loop=loop)
     requests = partial(job, count=max(1000, int(60_000 * scale)), warmup=clients * 3)
+    gateway = partial(measure_requests, requests("gateway.zmesh"), requests("gateway.ask"))
+    bare = partial(measure_requests, requests("gateway.bare"), requests("gateway.ask"))
     yield (
         f"requests/{clients}",
-        [
-            Contender(
-                "zmesh",
-                f"gateway,{loop}",
-                partial(measure_requests, requests("gateway.zmesh"), requests("gateway.ask")),
-                loop,
-            ),
-            Contender(
-                "uvicorn",
-                f"bare,{loop}",
-                partial(measure_requests, requests("gateway.bare"), requests("gateway.ask")),
-                loop,
-            ),
-        ],
+        [Contender("zmesh", f"gateway,{loop}", gateway, loop), Contender("uvicorn", f"bare,{loop}", bare, loop)],
     )
     for in_flight in 1, 64:
         calls = partial(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
@@ -470,12 +457,11 @@ def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Con
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    parser = benchmark_parser("The gateway's WebSocket beside a bare server, with many clients.")
+    parser = benchmark_parser(__doc__)
     parser.add_argument(
-        "--clients", type=at_least(STILL + 1), default=1000, help="connections at a time (default: 1000)"
+        "--clients", type=at_least(STALLED_CLIENTS + 1), default=1000, help="connections at a time (default: 1000)"
     )
     options = parser.parse_args(argv)
     results = Results(GOALS, options)

@@ -1,7 +1,9 @@
-"""The CPU time of idle nodes, and how long ``zmesh-node --workers N`` takes until all workers serve.
+"""Measures the CPU time of idle nodes, and how long ``zmesh-node --workers N`` takes until all workers serve.
 
-Each case starts ``zmesh-node`` with a new home, on loopback and without mDNS unless ``--mdns`` is given. It serves a
-plain function, or a durable one too. Linux only: the CPU time is read from /proc.
+Run: ``python perf/idle.py --settle 10 --seconds 10``. It reads /proc, so it needs Linux.
+
+Each case starts ``zmesh-node`` with a new home directory, on loopback and without mDNS unless you pass ``--mdns``. The
+node serves a plain function, or both a plain and a durable function.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script
+from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script, script_parser
 
 PLAIN = """
 import zmesh
@@ -35,26 +37,28 @@ async def archive(text: str) -> int:
     return len(text)
 """
 MODULES = {"plain": PLAIN, "durable": PLAIN + DURABLE}
-LONE_GOAL_MS = 2.0  # per second
+LONE_GOAL_MS = 2.0  # CPU time per idle second
 WORKER_GOAL_MS = 4.0
 START_GOAL_S = 30.0
 START_TIMEOUT_S = 180.0
 
 
 class Result(NamedTuple):
-    """One case. The idle values are ms of CPU time per second."""
+    """The results of one case. Fields that end in ``_ms`` are milliseconds of CPU time per idle second."""
 
     functions: str
     workers: int
-    start_s: float  # until the node, or the last worker, serves
-    start_cpu_s: float  # of all processes until then
-    node_ms: float  # the lone node or the supervisor, with its store process or fork server
+    # These are the wall time and the CPU time of all processes until the node, or its last worker, serves.
+    start_s: float
+    start_cpu_s: float
+    # This covers the single node or the supervisor, including its store process or fork server.
+    node_ms: float
     worker_ms: float  # the mean of the workers
     worst_worker_ms: float
 
 
 def _cpu_s(pid: int) -> float:
-    """Of the present threads, with a resolution of nanoseconds: /proc/PID/stat counts in steps of 10 ms."""
+    """Return the CPU time of the process's live threads. schedstat has nanoseconds, and stat only 10 ms ticks."""
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
@@ -74,7 +78,7 @@ def _serving(module: str, workers: int, *, mdns: bool) -> Iterator[list[int]]:
     is_settled = threading.Event()
 
     def follow(lines: Iterable[str]) -> None:
-        """Reads to the end, since the node would block on a full pipe."""
+        """Read all of the node's output, because the node would block on a full pipe."""
         has_banner = False
         for line in lines:
             event = json.loads(line)
@@ -134,11 +138,11 @@ def _row(result: Result) -> str:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = script_parser(__doc__)
     parser.add_argument("--workers", type=at_least(0), nargs="+", default=[0, 20, 64], help="default: 0 20 64")
     parser.add_argument("--functions", choices=list(MODULES), nargs="+", default=list(MODULES), help="default: both")
     parser.add_argument("--settle", type=above_zero, default=15.0, help="seconds before the measurement (default: 15)")
-    parser.add_argument("--seconds", type=above_zero, default=20.0, help="of the measurement (default: 20)")
+    parser.add_argument("--seconds", type=above_zero, default=20.0, help="seconds to measure (default: 20)")
     parser.add_argument("--mdns", action="store_true", help="use the default addresses and mDNS, on the real network")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results to FILE")
     options = parser.parse_args(argv)

@@ -1,22 +1,33 @@
-"""What jobs cost, and how they compare with DBOS and Celery. Run: ``python perf/jobs.py``.
+"""Measures the throughput, latency and capacity of jobs, and compares them with DBOS and Celery.
 
-- ``rate``: jobs per second that one process spawns, one worker runs, and the spawner reads the results of.
-- ``start``: one job at a time, from the call that spawns it to the first line of its function.
-- ``step/1``, ``step/3``: the CPU time of a step in all processes, with 50 jobs at once and so many voters.
-- ``killed/worker``, ``killed/leader``: from ``kill -9`` of a job's worker until another one runs it.
+Run: ``python perf/jobs.py --case rate``. The other systems are downloaded into ``build/rivals``, unless you pass
+``--rival none``. DBOS needs PostgreSQL to be installed.
+
+- ``rate``: jobs per second. 16 threads submit 3,200 empty jobs, and then read the results.
+- ``start``: the time from submitting a single job to the first line of its function.
+- ``step/1``, ``step/3``: the CPU time per step in all processes, with 50 concurrent jobs and one or three voters.
+- ``killed/worker``, ``killed/leader``: the time from ``kill -9`` of a worker until its job runs on another worker. In
+  the second case, the killed worker is also the Raft leader.
 - ``killed/dispatcher``: the pause after ``kill -9`` of a function's dispatcher, with 20,000 queued jobs.
-- ``workers``: the CPU time, traffic and failed claims of a job with 32 workers, under four loads, beside Celery.
-  ``times_the_other`` compares the CPU time with that of 4 workers. Nothing else may use the loopback interface.
+- ``workers``: the CPU time, traffic and failed claims per job with 32 workers, under four loads, compared with Celery.
+  The CPU time is also given relative to 4 workers.
 - ``copies``: how often an argument of 5 MB crosses each link.
-- ``memory/queue``, ``memory/stored``: the memory of a worker beside 100,000 queued jobs, and of a voter with 1 GB.
-- ``output``: the delay from ``context.emit`` to a reader, while 100 jobs emit 50 tokens per second each.
-- ``crowd``: the CPU time of a job among 100,000 queued and 10,000 waiting ones, to that among 1,000.
-- ``delayed``: the CPU time of a job beside 100,000 delayed jobs, and while none is due, relative to that beside 1,000.
-- ``keys``: the CPU time of a job in a queue with 10,000 concurrency keys, relative to that with 1,000.
-- ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: CPU time and memory for 9,990 steps of one job, in sequence
-  or all at once, and for 32,000 jobs. ``times_the_other`` compares the cost of each with that at a tenth of the size.
+- ``memory/queue``, ``memory/stored``: the memory of a worker with 100,000 queued jobs, and of a voter that stores 1 GB.
+- ``output``: the delay from ``context.emit`` to a reader, with three voters. 100 jobs each emit 50 tokens per second.
+- ``crowd``: the CPU time per job with 100,000 queued jobs and 10,000 that wait for input, relative to a queue of 1,000.
+  There are three voters, and ``lost`` counts how many of three locks and three singletons were lost meanwhile.
+- ``delayed``: the CPU time per job, and while no job is due, with 100,000 delayed jobs, relative to 1,000.
+- ``keys``: the CPU time per job with 10,000 concurrency keys, relative to 1,000.
+- ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: the CPU time and memory for 9,990 sequential or concurrent
+  steps of one job, and for 32,000 jobs, relative to a tenth of that size.
 
-The rivals are fetched into ``build/rivals``, and DBOS needs PostgreSQL's programs. ``--rival none`` leaves them out.
+The relative results are called ``times_the_other``. ``workers`` and ``copies`` count all traffic on the loopback
+interface, so nothing else may use it meanwhile.
+
+In ``rate`` and ``start``, each system has a server that fsyncs every commit, one worker and a blocking client, all
+connected by Unix sockets. The servers of zmesh are one or three Raft voters. DBOS uses a queue, which it polls every
+5 ms instead of every second. Celery uses late acknowledgement and a prefetch multiplier of 128, without gossip,
+heartbeats or rate limits. Its Redis uses ``appendfsync always``.
 """
 
 from __future__ import annotations
@@ -28,19 +39,18 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """A side of zmesh. The other systems' sides do not import it."""
+    """Run a zmesh role. The late import keeps zmesh out of the other systems' processes."""
     from harness import jobs_ours
 
     jobs_ours.ROLES[job.role](channel, job)
 
 
 def main(argv: list[str]) -> int:
-    """Play a side, or do what the command line says."""
     if play_role(argv, defaultdict[str, Role](lambda: play_ours, jobs_rivals.ROLES)):
         return 0
     from harness.jobs_run import run
 
-    return run(argv)
+    return run(argv, __doc__)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Request latency and request rate of zmesh and of bare pyzmq. Run: ``python perf/latency.py``.
+"""Compares the request latency and request rate of zmesh and bare pyzmq. Run: ``python perf/latency.py``.
 
 Two processes on one machine exchange 64-byte payloads. zmesh over a Unix socket is compared with DEALER/ROUTER over
 ``ipc://``, and its encrypted transports with DEALER/ROUTER with CURVE. pyzmq runs with blocking calls, and on the same
@@ -22,8 +22,8 @@ from harness import baselines, mesh, summary, two_machines
 from harness.runner import (
     CURVE,
     RUN_S,
+    TRANSPORTS,
     UNIX,
-    WAYS,
     Contender,
     Goal,
     Job,
@@ -41,10 +41,11 @@ from harness.two_machines import RemoteCase
 
 PAYLOAD_BYTES = 64
 IN_FLIGHT = 1000
-DURATION_S = 0.7  # of a run with --scale 1, so that all runs and their processes take less than 30 s
+# A run lasts this long with ``--scale 1``, which keeps the whole script under 30 s.
+DURATION_S = 0.7
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
-RAW_WAYS = (UNIX, CURVE)
+PYZMQ_TRANSPORTS = (UNIX, CURVE)
 ROUND_TRIP_TABLE = Table("Round trip of one request at a time", ("p50_us", "p99_us"), lower_is_better=True)
 RATE_TABLE = Table(f"{IN_FLIGHT:,} concurrent requests", ("requests_per_second",))
 REMOTE_CASES = (
@@ -61,76 +62,75 @@ GOALS = (
 
 
 def measure(server: Job, client: Job) -> Measured:
-    """One run: the server announces itself, the client warms up, measures and says what it saw."""
+    """Start a server and a client for one run, and return the client's measurements."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
         serving = stack.enter_context(Process(server.at_home(home)))
         asking = stack.enter_context(Process(client.at_home(home).towards(serving.ask())))
-        said = asking.ask(RUN_S)
+        report = asking.ask(RUN_S)
         serving.tell()
-        return latency_of(said) if client.in_flight == 1 else rate_of(said)
+        return latency_of(report) if client.in_flight == 1 else rate_of(report)
 
 
-def latency_of(said: Values) -> Measured:
-    """The metrics of round trips made one at a time."""
+def latency_of(report: Values) -> Measured:
+    """Extract the latency metrics from a client's report."""
     names = {"p50_us": "p50_us", "p99_us": "p99_us", "p999_us": "p999_us", "cpu_percent": "cpu_percent_sender"}
-    return {metric: float(said[name]) for name, metric in names.items()}
+    return {metric: float(report[name]) for name, metric in names.items()}
 
 
-def rate_of(said: Values) -> Measured:
-    """The metrics of many requests in flight."""
-    answered = float(said["received"])
+def rate_of(report: Values) -> Measured:
+    """Compute the throughput metrics from a client's report."""
+    answered = float(report["received"])
     return {
-        "requests_per_second": answered / float(said["elapsed_s"]),
-        "lost": float(said["sent"]) - answered,
-        "cpu_percent_sender": float(said["cpu_percent"]),
+        "requests_per_second": answered / float(report["elapsed_s"]),
+        "lost": float(report["sent"]) - answered,
+        "cpu_percent_sender": float(report["cpu_percent"]),
     }
 
 
 def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then bare DEALER/ROUTER: blocking, and on each loop."""
+    """Yield the contenders for single requests: zmesh, blocking pyzmq, and pyzmq on each event loop."""
     count = max(100, int(20_000 * scale))
     job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000), duration_s=DURATION_S * scale)
-    for loop, way in product(loops, WAYS):
-        ours = partial(job, loop=loop, way=way)
+    for loop, transport in product(loops, TRANSPORTS):
+        ours = partial(job, loop=loop, transport=transport)
         sides = (ours("zmesh.echo"), ours("zmesh.request_one"))
-        yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop, way)
-    for way in RAW_WAYS:
-        sides = (job("pyzmq.echo_blocking", way=way), job("pyzmq.request_blocking", way=way))
-        yield Contender("pyzmq", f"dealer-router,{way},blocking", partial(measure, *sides), way=way)
+        yield Contender("zmesh", f"{transport},acked,{loop}", partial(measure, *sides), loop, transport)
+    for transport in PYZMQ_TRANSPORTS:
+        sides = (job("pyzmq.echo_blocking", transport=transport), job("pyzmq.request_blocking", transport=transport))
+        yield Contender("pyzmq", f"dealer-router,{transport},blocking", partial(measure, *sides), transport=transport)
         for loop in loops:
-            raw = partial(job, loop=loop, way=way)
+            raw = partial(job, loop=loop, transport=transport)
             sides = (raw("pyzmq.echo_add_reader"), raw("pyzmq.request_on_loop"))
-            yield Contender("pyzmq", f"add-reader,dealer-router,{way},{loop}", partial(measure, *sides), loop, way)
+            yield Contender(
+                "pyzmq", f"add-reader,dealer-router,{transport},{loop}", partial(measure, *sides), loop, transport
+            )
 
 
 def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh and bare DEALER/ROUTER on each loop, then blocking DEALER/ROUTER."""
+    """Yield the contenders for concurrent requests: zmesh and pyzmq on each event loop, and blocking pyzmq."""
     count = max(IN_FLIGHT, int(600_000 * scale))
     job = partial(
         Job, count=count, size=PAYLOAD_BYTES, warmup=5_000, in_flight=IN_FLIGHT, duration_s=DURATION_S * scale
     )
     for loop in loops:
-        for way in WAYS:
-            ours = partial(job, loop=loop, way=way)
+        for transport in TRANSPORTS:
+            ours = partial(job, loop=loop, transport=transport)
             sides = (ours("zmesh.echo"), ours("zmesh.request_many"))
-            yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop, way)
-        for way, kind in product(RAW_WAYS, ("futures", "window")):
-            raw = partial(job, loop=loop, way=way)
+            yield Contender("zmesh", f"{transport},acked,{loop}", partial(measure, *sides), loop, transport)
+        for transport, kind in product(PYZMQ_TRANSPORTS, ("futures", "window")):
+            raw = partial(job, loop=loop, transport=transport)
             sides = (raw("pyzmq.echo_add_reader"), raw(f"pyzmq.request_{kind}"))
-            variant = f"dealer-router,{way},{kind},{loop}"
-            yield Contender("pyzmq", variant, partial(measure, *sides), loop, way, is_detail=kind == "window")
-    for way in RAW_WAYS:
-        sides = (job("pyzmq.echo_blocking", way=way), job("pyzmq.request_pipelined", way=way))
-        yield Contender("pyzmq", f"dealer-router,{way},blocking", partial(measure, *sides), way=way)
+            variant = f"dealer-router,{transport},{kind},{loop}"
+            yield Contender("pyzmq", variant, partial(measure, *sides), loop, transport, is_detail=kind == "window")
+    for transport in PYZMQ_TRANSPORTS:
+        sides = (job("pyzmq.echo_blocking", transport=transport), job("pyzmq.request_pipelined", transport=transport))
+        yield Contender("pyzmq", f"dealer-router,{transport},blocking", partial(measure, *sides), transport=transport)
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
         return 0
-    parser = benchmark_parser(
-        "Request latency of zmesh: beside bare pyzmq on this machine, or between two machines.", runs=1
-    )
+    parser = benchmark_parser(__doc__, runs=1)
     summary.add_options(parser)
     two_machines.add_options(parser)
     options = parser.parse_args(argv)

@@ -1,14 +1,14 @@
-"""What a request to the gateway costs beside many functions. Run: ``python perf/many_functions.py``.
+"""Measures how the cost of a gateway request grows with the number of functions in the mesh.
 
-One node serves a plain and a durable function, and then more and more durable ones: 100 is a large mesh, and 1,000 is
-ten times that. Each line is the CPU time of the node's event loop for one request, and its ratio to the first column.
-``find/chosen`` looks up an id that the caller chose, without naming its function: that reads one key per function, so
-it alone grows.
+Run: ``python perf/many_functions.py``.
+
+One node serves a plain and a durable function, and then 100 and 1,000 more durable functions. Each result is the CPU
+time of the node's event loop per request, with its ratio to the first column. Only ``find/chosen`` should grow: it
+looks up a caller-chosen job id without the function's name, which reads one key per function.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import tempfile
@@ -17,7 +17,7 @@ import urllib.request
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from harness.runner import at_least, run_script
+from harness.runner import at_least, run_script, script_parser
 
 import zmesh
 from zmesh.base.model import now_ms
@@ -71,7 +71,7 @@ def send(url: str, token: str, case: Case, count: int) -> None:
 
 
 async def cost_ms(url: str, token: str, case: Case, count: int) -> float:
-    """The best of several runs. The client is in another thread, whose time does not count."""
+    """Return the lowest CPU time per request of several runs, excluding the client's thread."""
     costs = []
     for _ in range(RUNS):
         began = time.thread_time()
@@ -101,9 +101,9 @@ async def measure(home: Path, sizes: list[int], count: int) -> dict[str, list[fl
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description="The cost of a request to the gateway beside many functions.")
-    parser.add_argument("--functions", type=at_least(10), default=1000, help="the largest number (default: 1000)")
-    parser.add_argument("--requests", type=at_least(1), default=50, help="in each run (default: 50)")
+    parser = script_parser(__doc__)
+    parser.add_argument("--functions", type=at_least(10), default=1000, help="maximum to serve (default: 1000)")
+    parser.add_argument("--requests", type=at_least(1), default=50, help="requests per run (default: 50)")
     options = parser.parse_args(argv)
     sizes = [0, options.functions // 10, options.functions]
     with tempfile.TemporaryDirectory() as home:

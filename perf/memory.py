@@ -1,8 +1,11 @@
-"""What a sender's memory grows by while its receiver is stopped, and a receiver's while its handler is slow.
+"""Measures how much memory a sender and a receiver need under backpressure.
 
-Run: ``python perf/memory.py``. Two processes on loopback. In ``stopped`` the receiver is stopped (SIGSTOP) and 1,000
-tasks of the sender go on sending for as long as they may; in ``slow`` the handler takes 10 ms a message. Resident
-memory is read ten times a second; what it grew by is to be within the bound that credit and mailbox limits set.
+Run: ``python perf/memory.py``. Two processes run on loopback, and 1,000 tasks send as fast as they can.
+
+- ``stopped``: the growth of the sender's memory while the receiver is suspended with SIGSTOP.
+- ``slow``: the growth of the receiver's memory while its handler takes 10 ms per message.
+
+Resident memory is sampled ten times per second. Flow control and the mailbox limits should bound its growth.
 """
 
 from __future__ import annotations
@@ -17,20 +20,21 @@ import sys
 import tempfile
 from pathlib import Path
 
-from harness.runner import above_zero, at_least, file_to_write, run_script
+from harness.runner import above_zero, at_least, file_to_write, run_script, script_parser
 
 import zmesh
 
 MIB = 1 << 20
 TASKS = 1000
-PATIENCE_S = 30.0
-WARMUP_BYTES = 64 * MIB  # so that what is allocated once is there
+TIMEOUT_S = 30.0
+# The warm-up keeps one-time allocations out of the measurement.
+WARMUP_BYTES = 64 * MIB
 MAX_WARMUP = 20_000  # messages
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def config(home: str, node_id: str, address: str = "") -> zmesh.NetworkConfig:
-    """A node of the measurement; ``dead_after`` is long, so that a stopped receiver is not given up."""
+    """Return a node's settings. The ``wan`` preset waits longer before it declares a suspended receiver dead."""
     return zmesh.NetworkConfig(
         home=Path(home),
         node_id=node_id,
@@ -43,17 +47,16 @@ def config(home: str, node_id: str, address: str = "") -> zmesh.NetworkConfig:
 
 
 def resident_bytes(pid: int) -> int:
-    """What a process has in memory."""
     return int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1]) * PAGE_BYTES
 
 
 def warmup(size: int) -> int:
-    """How many messages of this size are sent beforehand."""
+    """Return the number of warm-up messages for this payload size."""
     return min(MAX_WARMUP, WARMUP_BYTES // size)
 
 
 async def receive(home: str, slow_from: int) -> None:
-    """The receiving process: says its address, and then how much it has handled, whenever asked."""
+    """Run the receiver. Print its address, and then the number of handled messages for each line of input."""
     handled = 0
 
     async def handle(message: zmesh.AgentMessage) -> None:
@@ -70,7 +73,7 @@ async def receive(home: str, slow_from: int) -> None:
 
 
 class Receiver:
-    """That process, from the other side."""
+    """Starts and queries the receiving process."""
 
     def __init__(self, home: str, case: str, size: int) -> None:
         command = [sys.executable, __file__, "--role", home, str(warmup(size) if case == "slow" else 0)]
@@ -82,7 +85,7 @@ class Receiver:
         return self.process.stdout.readline().strip()
 
     def handled(self) -> int:
-        """How many messages its handler has had."""
+        """Return the number of messages that the receiver's handler has seen."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()
@@ -90,12 +93,12 @@ class Receiver:
 
 
 async def measure(case: str, size: int, seconds: float) -> dict[str, float | str]:
-    """Send for so long, and look at the process in question."""
+    """Run one case for ``seconds``, and return its row of results."""
     with tempfile.TemporaryDirectory(prefix="zmesh-memory-") as home:
         receiver = Receiver(home, case, size)
         try:
             async with zmesh.AgentNetwork(config(home, "sender", receiver.address)) as network:
-                await network.registry.wait_for_agent(9, PATIENCE_S)
+                await network.registry.wait_for_agent(9, TIMEOUT_S)
                 return await _measure(network, receiver, case, size, seconds)
         finally:
             receiver.process.kill()
@@ -108,7 +111,7 @@ async def _measure(
     agent = await network.register_agent(7)
     for _ in range(warmup(size) - 1):
         await agent.send(9, bytes(size))
-    await (await agent.send(9, bytes(size))).handled(PATIENCE_S)
+    await (await agent.send(9, bytes(size))).handled(TIMEOUT_S)
     sent, payload = 0, bytes(size)
 
     async def push() -> None:
@@ -121,13 +124,13 @@ async def _measure(
     pid = os.getpid() if case == "stopped" else receiver.process.pid
     if case == "stopped":
         receiver.process.send_signal(signal.SIGSTOP)
-    before = most = resident_bytes(pid)
+    before = peak = resident_bytes(pid)
     tasks = [asyncio.create_task(push()) for _ in range(TASKS)]
     ends, at_half = loop.time() + seconds, 0
     try:
         while loop.time() < ends:
             await asyncio.sleep(0.1)
-            most = max(most, resident_bytes(pid))
+            peak = max(peak, resident_bytes(pid))
             at_half = at_half or (sent if loop.time() > ends - seconds / 2 else 0)
         taken = sent
     finally:
@@ -140,7 +143,7 @@ async def _measure(
         "case": case,
         "payload_bytes": size,
         "seconds": seconds,
-        "grew_mib": round((most - before) / MIB, 2),
+        "grew_mib": round((peak - before) / MIB, 2),
         "sent": taken,
         "sent_mib": round(taken * size / MIB, 2),
         "sent_in_second_half": taken - at_half,
@@ -149,11 +152,10 @@ async def _measure(
 
 
 def main(argv: list[str]) -> int:
-    """Measure all cases and print a line for each."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = script_parser(__doc__)
     parser.add_argument("--role", nargs=2, metavar=("HOME", "SLOW_FROM"), help=argparse.SUPPRESS)
-    parser.add_argument("--seconds", type=above_zero, default=10.0, help="of each case (default: 10)")
-    parser.add_argument("--payload", type=at_least(1), nargs="+", default=[64, 1024, 65536], help="bytes")
+    parser.add_argument("--seconds", type=above_zero, default=10.0, help="duration of each case (default: 10)")
+    parser.add_argument("--payload", type=at_least(1), nargs="+", default=[64, 1024, 65536], help="sizes in bytes")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the rows to FILE")
     options = parser.parse_args(argv)
     if options.role:

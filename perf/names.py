@@ -1,12 +1,14 @@
-"""What names cost: 64-byte messages a second between two nodes over so many names, joined by name or by pattern.
+"""Measures how the throughput of publishing depends on the number of topics.
 
-Both nodes are in this process, so only the ratios mean anything: each round measures every case once. And what it takes
-to find who hears a new name among 1,000 patterns.
+Run: ``python perf/names.py --messages 20000``.
+
+A publisher sends 64 B messages to 1 to 1,000 topics in turn, and the subscriber subscribes by name or by wildcard. Both
+nodes share one process, so rely only on the ratios to a single topic. The script also times matching a topic against
+1,000 wildcard patterns.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import statistics
@@ -15,7 +17,7 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from harness.runner import at_least, file_to_write, run_script
+from harness.runner import at_least, file_to_write, run_script, script_parser
 
 import zmesh
 from zmesh.base.wildcards import WildcardIndex
@@ -25,7 +27,7 @@ BASE = (1, "name")
 
 
 async def _rate(home: Path, names: int, how: str, messages: int) -> float:
-    """Messages a second, published to each name in its turn, until the last has been handled."""
+    """Publish to each topic in turn, and return the messages handled per second."""
     heard, done = 0, asyncio.Event()
 
     def count(_message: zmesh.AgentMessage) -> None:
@@ -46,7 +48,8 @@ async def _rate(home: Path, names: int, how: str, messages: int) -> float:
             for group in ["rooms.*.temp"] if how == "pattern" else groups:
                 await listener.join_group(group)
             receipts = [await publisher.publish(group, bytes(64)) for group in groups]
-            for receipt in receipts:  # names are known, and connections stand
+            # After these first deliveries, the topics are known and the connections are open.
+            for receipt in receipts:
                 await receipt.delivered(30)
             begin = time.perf_counter()
             for number in range(messages):
@@ -69,8 +72,8 @@ def _lookup_us(patterns: int) -> float:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=at_least(1), default=50_000, help="of each run (default: 50,000)")
+    parser = script_parser(__doc__)
+    parser.add_argument("--messages", type=at_least(1), default=50_000, help="messages per run (default: 50,000)")
     parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the rows to FILE")
     options = parser.parse_args(argv)

@@ -1,8 +1,15 @@
-"""A camera and viewers that want only its newest picture. Run: ``python perf/newest.py``.
+"""Measures latest-only subscriptions (``newest=True``) with a camera and three subscribers.
 
-Pictures of 2.8 MB, 30 a second, each party in a process of its own. A fast viewer takes them as they come, a slow one
-needs 200 ms for each, and a third is killed after a third of the run. The cases differ in how the slow one is slow. The
-age of a picture is the time from just before ``publish`` until the viewer's code has it.
+Run: ``python perf/newest.py --runs 1``.
+
+The camera publishes 2.8 MB frames at 30 per second, for 5 s. Each subscriber has its own process: one is fast, one is
+slow, and one is killed after a third of the run. A frame's age is the time from just before ``publish`` until the
+subscriber's code receives it. The cases differ in the slow subscriber:
+
+- ``camera/awaits``: its handler awaits for 200 ms per frame.
+- ``camera/blocks``: its handler blocks the event loop for 200 ms per frame.
+- ``camera/reads``: it reads with ``async for``, and awaits for 200 ms per frame.
+- ``camera/frozen``: it is fast, but suspended for a third of the run.
 """
 
 from __future__ import annotations
@@ -45,7 +52,8 @@ GROUP = "camera.front"
 PICTURE_BYTES = 1280 * 720 * 3
 PICTURES, INTERVAL_S = 150, 1 / 30
 SLOW_S = 0.2
-HEAD = struct.Struct("<qd")  # the picture's number, 0 for a warm-up, and when it was taken
+# A picture starts with its number, which is 0 during the warm-up, and its timestamp.
+HEAD = struct.Struct("<qd")
 FAST, AWAITS, BLOCKS, READS, FROZEN = "fast", "awaits", "blocks", "reads", "frozen"
 CASES = {f"camera/{kind}": kind for kind in (AWAITS, BLOCKS, READS, FROZEN)}
 GOALS = [
@@ -61,7 +69,7 @@ GOALS = [
 
 @side
 async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Publish warm-ups until every viewer has one, and then the pictures, each at its time."""
+    """Publish warm-up pictures until every viewer has received one, and then publish at the frame rate."""
     agent, picture = await network.register_agent(LISTENING), bytearray(job.size)
     announce(network, channel)
 
@@ -85,7 +93,7 @@ async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Note the age of each picture, and be as slow as ``job.pattern`` says."""
+    """Record the age of each picture. ``job.pattern`` selects how this viewer is slowed down."""
     ages_s: list[float] = []
     warm, last = asyncio.Event(), asyncio.Event()
 
@@ -120,10 +128,10 @@ async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 ROLES = {"film": film, "view": view}
 
 
-def measure(kind: str, way: str, loop: str, count: int) -> Measured:
-    """One run. A frozen viewer is a fast one whose process is stopped for a third of it."""
+def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
+    """Run the camera and its three viewers once. ``kind`` is the behaviour of the slow viewer."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        job = partial(Job, count=count, size=PICTURE_BYTES, warmup=0, way=way, loop=loop, home=home)
+        job = partial(Job, count=count, size=PICTURE_BYTES, warmup=0, transport=transport, loop=loop, home=home)
         camera = stack.enter_context(Process(job("film")))
         address = camera.ask()
         jobs = (job("view", pattern=each, number=number) for number, each in enumerate((FAST, kind, FAST)))
@@ -145,24 +153,25 @@ def measure(kind: str, way: str, loop: str, count: int) -> Measured:
         "cpu_percent_sender": filmed["cpu_percent"],
         "fast_got_percent": 100 * len(fast_ages) / count,
         "fast_oldest_ms": 1000 * max(fast_ages),
-        # The last picture has no successor: it is as old as the viewer is slow.
+        # Exclude the last picture: no newer picture replaces it, so it waits until the viewer is ready.
         "slow_oldest_ms": 1000 * max(slow_ages[:-1], default=0.0),
     }
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for."""
     if play_role(argv, ROLES):
         return 0
-    parser = benchmark_parser("A camera and viewers that want only its newest picture.")
-    parser.add_argument("--way", choices=[UNIX, TLS], action="append", help="default: unix; may be repeated")
+    parser = benchmark_parser(__doc__)
+    parser.add_argument(
+        "--transport", "--way", choices=[UNIX, TLS], action="append", help="default: unix; may be repeated"
+    )
     options = parser.parse_args(argv)
     results, count = Results(GOALS, options), max(3, int(PICTURES * options.scale))
     for case, kind in CASES.items():
         if results.wants(case):
             contenders = [
-                Contender(OURS, f"{way},{loop}", partial(measure, kind, way, loop, count), loop)
-                for way, loop in product(options.way or [UNIX], loop_names(options.loop))
+                Contender(OURS, f"{transport},{loop}", partial(measure, kind, transport, loop, count), loop)
+                for transport, loop in product(options.transport or [UNIX], loop_names(options.loop))
             ]
             run_interleaved(results, case, contenders, options.runs)
     return results.finish()

@@ -1,8 +1,10 @@
-"""How long a mesh needs after a cut until all is whole again, for cuts of every shape.
+"""Measures how long a mesh takes to recover from network partitions of several shapes.
 
-Run: ``python perf/partitions.py``. A hundred members in the simulator, whose views must be the same again.
-``--work 20`` also gives each of 20 simulated nodes work: groups, shared state, durable messages and locks.
-``--real`` does that with five real nodes in network namespaces, which only root may make.
+Run: ``python perf/partitions.py``.
+
+By default, 100 simulated members are partitioned for 5, 15 and 40 s, and the result is the time until their membership
+views agree again. ``--work 20`` instead simulates 20 nodes that use topics, shared state, durable messages and locks.
+``--real`` runs that workload on five real nodes in network namespaces, and needs root.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from harness.runner import at_least, run_script
+from harness.runner import at_least, run_script, script_parser
 
 import zmesh
 from tests.registry.protocol.membership.mesh import NEAR, Mesh
@@ -29,14 +31,14 @@ from tests.subjects.healing import Work, cut_and_heal, shapes_of
 from tests.support.namespaces import Machine, make_machines
 
 POLL_S: Final = 0.05
-PATIENCE_S: Final = 120.0
+TIMEOUT_S: Final = 120.0
 CUTS_S: Final = (5.0, 15.0, 40.0)
-REAL: Final = 5
+REAL_NODES: Final = 5
 PORT: Final = 7650
 
 
 def simulate_members(count: int, seeds: int, cuts_s: Sequence[float]) -> None:
-    """Print the median and the longest time of each shape."""
+    """Print the median and the maximum recovery time for each shape of partition."""
     names = [f"n{number:03}" for number in range(count)]
     for shape, rules in shapes_of(names).items():
         times = []
@@ -46,18 +48,18 @@ def simulate_members(count: int, seeds: int, cuts_s: Sequence[float]) -> None:
                 mesh.world.network.apply(*rules)
                 mesh.world.run_for(cut_s)
                 mesh.world.network.lift(*rules)
-                times.append(mesh.world.converge(mesh.complaints, PATIENCE_S, every_s=0.1))
+                times.append(mesh.world.converge(mesh.complaints, TIMEOUT_S, every_s=0.1))
                 mesh.world.close()
         times.sort()
-        print(f"{count} members, {shape}: median {times[len(times) // 2]:.1f} s, most {times[-1]:.1f} s", flush=True)
+        print(f"{count} members, {shape}: median {times[len(times) // 2]:.1f} s, max {times[-1]:.1f} s", flush=True)
 
 
 def simulate_work(count: int) -> None:
-    """Print the times of each part."""
+    """Print the recovery time of each feature in a simulated mesh under load."""
     names = [f"n{number}" for number in range(count)]
-    work = Work(names, names[:: max(count // 5, 1)], 0.1 if count <= REAL else 0.5)
+    work = Work(names, names[:: max(count // 5, 1)], 0.1 if count <= REAL_NODES else 0.5)
     cut_and_heal(
-        work, shapes_of(names), within_s=PATIENCE_S, report=lambda line: print(f"{count} nodes, {line}", flush=True)
+        work, shapes_of(names), within_s=TIMEOUT_S, report=lambda line: print(f"{count} nodes, {line}", flush=True)
     )
 
 
@@ -65,7 +67,7 @@ def simulate_work(count: int) -> None:
 
 
 async def serve(home: str, number: int, join: str) -> None:
-    """One real node: it works all the time, and prints what it sees."""
+    """Run a real node that uses all features continuously, and prints its observations as JSON lines."""
     heard: dict[str, float] = {}
     kept: list[int] = []
     locked_at = 0.0
@@ -88,12 +90,12 @@ async def serve(home: str, number: int, join: str) -> None:
         agent = await network.register_agent(number + 1, handler=hear)
         await agent.join_group("all")
         counter = network.state.counter("cuts")
-        joins = [network.invite() for _ in range(REAL - 1)] if not join else []
+        joins = [network.invite() for _ in range(REAL_NODES - 1)] if not join else []
 
-        async def obey() -> None:
+        async def write_on_command() -> None:
             while line := await asyncio.to_thread(sys.stdin.readline):
                 await counter.add()
-                await agent.send((number + 2) % REAL + 1, line.strip().encode(), durable=True)
+                await agent.send((number + 2) % REAL_NODES + 1, line.strip().encode(), durable=True)
 
         async def lock() -> None:
             nonlocal locked_at
@@ -104,7 +106,7 @@ async def serve(home: str, number: int, join: str) -> None:
                         locked_at = began
                 await asyncio.sleep(0.2)
 
-        tasks = [asyncio.create_task(obey()), asyncio.create_task(lock())]
+        tasks = [asyncio.create_task(write_on_command()), asyncio.create_task(lock())]
         while not tasks[0].done():
             await agent.publish("all", str(time.monotonic()).encode())
             up = len(network.registry.nodes(zmesh.NodeStatus.ACTIVE))
@@ -115,7 +117,7 @@ async def serve(home: str, number: int, join: str) -> None:
 
 
 class RealNode:
-    """A process that runs ``serve`` in a machine. ``seen`` is what it said last."""
+    """A process that runs ``serve`` in a network namespace. ``seen`` holds its latest observations."""
 
     def __init__(self, machine: Machine, home: Path, number: int, join: str = "") -> None:
         command = [sys.executable, __file__, "--serve", str(home / str(number)), str(number), join]
@@ -138,39 +140,42 @@ class RealNode:
 
 
 def until(condition: Callable[[], bool]) -> float:
-    """How many seconds it takes."""
+    """Wait for the condition, and return the elapsed seconds."""
     began = time.monotonic()
     while not condition():
-        assert time.monotonic() - began < PATIENCE_S, "it is not whole again"
+        assert time.monotonic() - began < TIMEOUT_S, "the mesh did not converge in time"
         time.sleep(POLL_S)
     return time.monotonic() - began
 
 
-def parts(nodes: list[RealNode], cut: int, healed_at: float) -> Mapping[str, Callable[[], bool]]:
-    """What must be whole again."""
+def recovery_checks(nodes: list[RealNode], cut: int, healed_at: float) -> Mapping[str, Callable[[], bool]]:
+    """Map each feature to a function that checks whether it has recovered."""
     return {
-        "members": lambda: all(node.seen["up"] == REAL and node.seen["at"] > healed_at for node in nodes),
-        "groups": lambda: all(sum(at > healed_at for at in node.seen["heard"].values()) >= REAL - 1 for node in nodes),
-        "shared state": lambda: all(node.seen["count"] == cut * REAL for node in nodes),
+        "members": lambda: all(node.seen["up"] == REAL_NODES and node.seen["at"] > healed_at for node in nodes),
+        "groups": lambda: all(
+            sum(at > healed_at for at in node.seen["heard"].values()) >= REAL_NODES - 1 for node in nodes
+        ),
+        "shared state": lambda: all(node.seen["count"] == cut * REAL_NODES for node in nodes),
         "durable messages": lambda: all(cut in node.seen["kept"] for node in nodes),
         "locks": lambda: all(node.seen["locked"] > healed_at for node in nodes),
     }
 
 
 def measure_real(cuts_s: Sequence[float]) -> None:
-    """Cut off real nodes in each shape."""
+    """Partition real nodes in each shape, and print the recovery times."""
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        machines = make_machines(stack, REAL, ipv6=False)
+        machines = make_machines(stack, REAL_NODES, ipv6=False)
         nodes = [RealNode(machines[0], home, 0)]
         stack.callback(nodes[0].end)
         until(lambda: bool(nodes[0].seen))
         for number, join in enumerate(nodes[0].seen["joins"], 1):
             nodes.append(RealNode(machines[number], home, number, join))
             stack.callback(nodes[-1].end)
-        until(lambda: all(node.seen.get("up") == REAL and node.seen["locked"] for node in nodes))
-        time.sleep(5.0)  # in which three get a vote
-        by_name = dict(zip((f"n{number}" for number in range(REAL)), machines, strict=True))
+        until(lambda: all(node.seen.get("up") == REAL_NODES and node.seen["locked"] for node in nodes))
+        # Give the Raft store time to get three voters.
+        time.sleep(5.0)
+        by_name = dict(zip((f"n{number}" for number in range(REAL_NODES)), machines, strict=True))
         cut = 0
         for shape, rules in shapes_of(list(by_name)).items():
             pairs = [(one, other) for rule in rules for one in rule.sources or () for other in rule.targets or ()]
@@ -185,21 +190,26 @@ def measure_real(cuts_s: Sequence[float]) -> None:
                 for one, other in pairs:
                     by_name[one].reach(by_name[other])
                 began, times = time.monotonic(), dict[str, float]()
-                for part, is_whole in parts(nodes, cut, began).items():
-                    until(is_whole)
+                for part, has_recovered in recovery_checks(nodes, cut, began).items():
+                    until(has_recovered)
                     times[part] = time.monotonic() - began
                 shown = ", ".join(f"{part} {took_s:.1f} s" for part, took_s in times.items())
-                print(f"{REAL} real nodes, {shape} for {cut_s:g} s: {shown}", flush=True)
+                print(f"{REAL_NODES} real nodes, {shape} for {cut_s:g} s: {shown}", flush=True)
 
 
 def main(argv: list[str]) -> int:
-    """Measure, and print a line for each shape."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--members", type=at_least(2), default=100, help="how many simulated members (100)")
-    parser.add_argument("--seeds", type=at_least(1), default=3, help="how many seeds for each shape and length (3)")
-    parser.add_argument("--cuts", type=at_least(1), nargs="+", default=CUTS_S, help="seconds, unless --work (5 15 40)")
-    parser.add_argument("--work", type=at_least(2), help="how many simulated nodes at work, instead")
-    parser.add_argument("--real", action="store_true", help="five real nodes, instead")
+    parser = script_parser(__doc__)
+    parser.add_argument("--members", type=at_least(2), default=100, help="simulated members (default: 100)")
+    parser.add_argument("--seeds", type=at_least(1), default=3, help="runs per shape and duration (default: 3)")
+    parser.add_argument(
+        "--cuts",
+        type=at_least(1),
+        nargs="+",
+        default=CUTS_S,
+        help="durations in s, except for --work (default: 5 15 40)",
+    )
+    parser.add_argument("--work", type=at_least(2), help="simulate this many nodes with a workload")
+    parser.add_argument("--real", action="store_true", help="run five real nodes with a workload")
     parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
     logging.getLogger("zmesh").setLevel(logging.CRITICAL)

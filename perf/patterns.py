@@ -1,9 +1,12 @@
-"""What ``zmesh.patterns`` cost where nothing fails: each beside bare pyzmq sockets of the same shape, in the same run.
+"""Compares each of ``zmesh.patterns`` with bare pyzmq sockets that send the same frames, but handle no failures.
 
-Run: ``python perf/patterns.py [--case majordomo/1]``. Each side is a process, on loopback TCP, without encryption.
-``.../1`` are requests of 64 bytes, one at a time; the others are flows of messages of so many bytes. The goal is that a
-pattern costs at most 20 %, and gap detection and transfer 10 %. Titanic, Clone and the last-value cache have no bare
-pair: what they cost is what they keep.
+Run: ``python perf/patterns.py --case majordomo/1``.
+
+Each client, broker and worker is a process, and uses unencrypted TCP on loopback. Cases that end in ``/1`` measure the
+latency of one 64 B request at a time. The others measure the throughput for the message size in their name.
+
+The goal is an overhead of at most 20%, or 10% for gap detection and transfer. Titanic, Clone and the last-value cache
+are not measured: their cost is storage, for which bare sockets have no equivalent.
 """
 
 from __future__ import annotations
@@ -39,11 +42,11 @@ from harness.servers import free_port
 
 from zmesh import patterns
 
-# -- what is measured: requests one at a time, and a flow in one direction ---------------------------------------------
+# -- measuring request latency and one-way throughput ------------------------------------------------------------------
 
 
 def measure_requests(channel: Channel, job: Job, request: Callable[[bytes], object]) -> None:
-    """The time from each call to its answer."""
+    """Time one request at a time, and report the percentiles."""
     payload, now = bytes(job.size), time.monotonic_ns
     for _ in range(job.warmup):
         request(payload)
@@ -58,7 +61,10 @@ def measure_requests(channel: Channel, job: Job, request: Callable[[bytes], obje
 def send_flow(
     channel: Channel, job: Job, send: Callable[[bytes], object], rest: Callable[[], object] | None = None
 ) -> None:
-    """Short messages until the receiver has one, then all that are measured; ``rest`` is what to do in between."""
+    """Send warm-up messages until one has arrived, and then the measured messages.
+
+    If given, ``rest`` services the socket between warm-up messages, and after the last message.
+    """
     while not channel.told_within(0.01):
         send(bytes(job.size - 1))
         if rest is not None:
@@ -72,7 +78,7 @@ def send_flow(
 
 
 def measure_flow(channel: Channel, job: Job, receive: Callable[[], bytes]) -> None:
-    """From the first message of full size to the last; ``receive`` returns b"" when nothing comes any more."""
+    """Time the first to the last full-size message. ``receive`` returns empty bytes when it times out."""
     receive()
     channel.tell(warm=1)
     while len(receive()) < job.size:
@@ -85,13 +91,13 @@ def measure_flow(channel: Channel, job: Job, receive: Callable[[], bytes]) -> No
     channel.tell(received=received, elapsed_s=(last - started) / 1e9)
 
 
-# -- the same sockets and frames on bare pyzmq, which notices no failure -----------------------------------------------
+# -- the baselines: the same sockets and frames in bare pyzmq ----------------------------------------------------------
 
-WINDOW = 64  # chunks under way, as in ``zmesh.patterns.Window``
+WINDOW = 64  # chunks in flight, as in ``zmesh.patterns.Window``
 
 
 def echo(channel: Channel, job: Job) -> None:
-    """A ROUTER that sends back what comes."""
+    """Run a ROUTER that echoes each request."""
     with opened(zmq.ROUTER) as socket:
         socket.rcvtimeo = -1
         bind(socket, job, channel)
@@ -100,7 +106,7 @@ def echo(channel: Channel, job: Job) -> None:
 
 
 def request(channel: Channel, job: Job) -> None:
-    """A DEALER with the envelope of a REQ."""
+    """Time requests from a DEALER that adds the same envelope as a REQ socket."""
     with opened(zmq.DEALER) as socket:
         socket.connect(job.address.split()[0])
         measure_requests(channel, job, lambda payload: _ask(socket, payload))
@@ -112,7 +118,7 @@ def _ask(socket: RawSocket, payload: bytes) -> bytes:
 
 
 def queue(channel: Channel, job: Job) -> None:
-    """Between clients and workers."""
+    """Forward messages between clients and workers."""
     with opened(zmq.ROUTER) as clients, opened(zmq.DEALER) as workers:
         ports = [socket.bind_to_random_port("tcp://127.0.0.1") for socket in (clients, workers)]
         channel.tell(address=" ".join(f"tcp://127.0.0.1:{port}" for port in ports))
@@ -120,7 +126,7 @@ def queue(channel: Channel, job: Job) -> None:
 
 
 def work(channel: Channel, job: Job) -> None:
-    """A worker behind ``queue``."""
+    """Run an echo worker behind ``queue``."""
     with opened(zmq.DEALER) as socket:
         socket.rcvtimeo = -1
         socket.connect(job.address.split()[1])
@@ -130,7 +136,7 @@ def work(channel: Channel, job: Job) -> None:
 
 
 def publish(channel: Channel, job: Job) -> None:
-    """A topic, 16 bytes and a payload."""
+    """Publish messages that consist of a topic, a 16-byte header and a payload."""
     with opened(zmq.PUB) as socket:
         bind(socket, job, channel)
         stamp = bytes(16)
@@ -138,7 +144,6 @@ def publish(channel: Channel, job: Job) -> None:
 
 
 def subscribe(channel: Channel, job: Job) -> None:
-    """All of it."""
     with opened(zmq.SUB) as socket:
         connect(socket, job)
         socket.subscribe(b"")
@@ -153,7 +158,7 @@ def _receive(socket: RawSocket) -> bytes:
 
 
 def proxy(channel: Channel, job: Job) -> None:
-    """Between a publisher and its subscribers, with a tap."""
+    """Forward between a publisher and its subscribers, and copy everything to a capture socket."""
     with opened(zmq.XSUB) as publisher, opened(zmq.XPUB) as subscribers, opened(zmq.PUB) as tap:
         connect(publisher, job)
         tap.bind_to_random_port("tcp://127.0.0.1")
@@ -162,7 +167,7 @@ def proxy(channel: Channel, job: Job) -> None:
 
 
 def share(channel: Channel, job: Job) -> None:
-    """From a publisher to a worker."""
+    """Forward messages from a publisher to a worker."""
     with opened(zmq.SUB) as publisher, opened(zmq.PUSH) as worker:
         connect(publisher, job)
         publisher.subscribe(b"")
@@ -170,19 +175,19 @@ def share(channel: Channel, job: Job) -> None:
         _forward({publisher: [worker]})
 
 
-def _forward(ways: dict[RawSocket, list[RawSocket]]) -> None:
+def _forward(targets: dict[RawSocket, list[RawSocket]]) -> None:
     poller = zmq.Poller()
-    for socket in ways:
+    for socket in targets:
         poller.register(socket, zmq.POLLIN)
     while True:
         for socket, _ in poller.poll():
             frames = socket.recv_multipart()
-            for target in ways[socket]:
+            for target in targets[socket]:
                 target.send_multipart(frames)
 
 
 def pull(channel: Channel, job: Job) -> None:
-    """A worker behind ``share``, or whoever takes what ``push`` has."""
+    """Receive and time the messages of ``share`` or ``push``."""
     with opened(zmq.PULL) as socket:
         socket.rcvhwm = WINDOW
         connect(socket, job)
@@ -190,19 +195,20 @@ def pull(channel: Channel, job: Job) -> None:
 
 
 def push(channel: Channel, job: Job) -> None:
-    """Chunks, as long as there is room for them."""
+    """Send chunks as fast as the high-water mark allows."""
     with opened(zmq.PUSH) as socket:
         socket.sndhwm = WINDOW
         bind(socket, job, channel)
         send_flow(channel, job, socket.send)
 
 
-# -- zmesh.patterns with their defaults, in their classes without an event loop ----------------------------------------
+# -- the blocking classes of zmesh.patterns ----------------------------------------------------------------------------
 
 ANYWHERE = "tcp://127.0.0.1:*"
 NOBODY = "tcp://127.0.0.1:1"
 SERVICE = "echo"
-UNBOUNDED = {int(zmq.SNDHWM): 0}  # as the bare sockets: counts are bounded
+# The bare sockets have no high-water mark either. A run's message count bounds the queues.
+UNBOUNDED = {int(zmq.SNDHWM): 0}
 
 
 def _same(frames: list[bytes]) -> list[bytes]:
@@ -210,94 +216,82 @@ def _same(frames: list[bytes]) -> list[bytes]:
 
 
 def lazy_pirate(channel: Channel, job: Job) -> None:
-    """Asks a bare ROUTER, or the queue of ``paranoid_queue``."""
+    """Time requests to a bare ROUTER, or to ``paranoid_queue``."""
     with patterns.LazyPirateClient(job.address.split()[0]) as client:
         measure_requests(channel, job, client.request)
 
 
 def freelance_server(channel: Channel, job: Job) -> None:
-    """Sends back what comes."""
     with patterns.FreelanceServer(job.listen) as server:
         channel.tell(address=job.listen)
         server.serve(_same)
 
 
 def freelance(channel: Channel, job: Job) -> None:
-    """Asks one server."""
     with patterns.FreelanceClient([job.address]) as client:
         measure_requests(channel, job, client.request)
 
 
 def binary_star_server(channel: Channel, job: Job) -> None:
-    """The primary; there is no other."""
+    """Run a primary server without a backup."""
     with patterns.BinaryStarServer(job.listen, ANYWHERE, NOBODY, is_primary=True) as server:
         channel.tell(address=job.listen)
         server.serve(lambda frames, _: frames)
 
 
 def binary_star(channel: Channel, job: Job) -> None:
-    """Asks the one that acts."""
     with patterns.BinaryStarClient([job.address, NOBODY]) as client:
         measure_requests(channel, job, client.request)
 
 
 def paranoid_queue(channel: Channel, job: Job) -> None:
-    """Between clients and workers."""
     with patterns.ParanoidPirateQueue(ANYWHERE, ANYWHERE) as queue:
         channel.tell(address=f"{queue.endpoint('clients')} {queue.endpoint('workers')}")
         queue.run()
 
 
 def paranoid_worker(channel: Channel, job: Job) -> None:
-    """Sends back what comes."""
     with patterns.ParanoidPirateWorker(job.address.split()[1]) as worker:
         channel.tell(ready=1)
         worker.serve(_same)
 
 
 def majordomo_broker(channel: Channel, job: Job) -> None:
-    """Between clients and workers."""
     with patterns.MajordomoBroker(ANYWHERE) as broker:
         channel.tell(address=broker.endpoint())
         broker.run()
 
 
 def majordomo_worker(channel: Channel, job: Job) -> None:
-    """Sends back what comes."""
     with patterns.MajordomoWorker(job.address, SERVICE) as worker:
         channel.tell(ready=1)
         worker.serve(_same)
 
 
 def majordomo(channel: Channel, job: Job) -> None:
-    """Asks for the service."""
     with patterns.MajordomoClient(job.address) as client:
         measure_requests(channel, job, lambda payload: client.request(SERVICE, payload))
 
 
 def snail_publisher(channel: Channel, job: Job) -> None:
-    """Topic, stamp and payload."""
     with patterns.SnailPublisher(ANYWHERE, options=UNBOUNDED) as publisher:
         channel.tell(address=publisher.endpoint())
         send_flow(channel, job, lambda payload: publisher.publish(b"topic", payload))
 
 
 def snail(channel: Channel, job: Job) -> None:
-    """Late is allowed here: the publisher is as quick as it can be."""
+    """Subscribe without a limit on the delay, because the publisher sends as fast as it can."""
     with patterns.SnailSubscriber(job.address, max_delay_s=1e6, waiting=10**9) as subscriber:
         measure_flow(channel, job, lambda: (subscriber.next(STALL_S) or [b""])[-1])
 
 
 def numbered_publisher(channel: Channel, job: Job) -> None:
-    """Topic, number and payload."""
     with patterns.NumberedPublisher(ANYWHERE) as publisher:
         channel.tell(address=publisher.endpoint())
         send_flow(channel, job, lambda payload: publisher.publish(b"topic", payload), lambda: publisher.run(0.01))
 
 
 def numbered(channel: Channel, job: Job) -> None:
-    """All of it."""
-
     def receive() -> bytes:
         published = subscriber.receive(STALL_S)
         return published.frames[-1] if isinstance(published, patterns.Published) else b""
@@ -307,21 +301,21 @@ def numbered(channel: Channel, job: Job) -> None:
 
 
 def espresso(channel: Channel, job: Job) -> None:
-    """Between a bare publisher and a bare subscriber."""
+    """Run the proxy between a bare publisher and a bare subscriber."""
     with patterns.EspressoProxy(job.address, ANYWHERE, ANYWHERE, options=UNBOUNDED) as proxy:
         channel.tell(address=proxy.endpoint("subscribers"))
         proxy.run()
 
 
 def black_box(channel: Channel, job: Job) -> None:
-    """Between a bare publisher and a bare worker."""
+    """Run the reader between a bare publisher and a bare worker."""
     with patterns.BlackBoxReader(job.address, [ANYWHERE], waiting=0) as reader:
         channel.tell(address=reader.endpoint("worker 0"))
         reader.run()
 
 
 def transfer_server(channel: Channel, job: Job) -> None:
-    """As many chunks as there is room for; the first is short."""
+    """Serve an endless sequence of chunks. The first chunk is shorter, which marks it as the warm-up."""
     short, chunk = bytes(job.size - 1), bytes(job.size)
     with patterns.TransferServer(ANYWHERE) as server:
         channel.tell(address=server.endpoint())
@@ -329,7 +323,6 @@ def transfer_server(channel: Channel, job: Job) -> None:
 
 
 def transfer(channel: Channel, job: Job) -> None:
-    """One thing after the other."""
     with patterns.TransferClient(job.address) as client:
         chunks = client.fetch(b"chunks")
         measure_flow(channel, job, lambda: next(chunks, b""))
@@ -349,7 +342,7 @@ REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
 PAIR = ("bare.echo", "bare.request")
 BROKERED = ("bare.queue", "bare.work", "bare.request")
 PUBLISHED = ("bare.publish", "bare.subscribe")
-# By case: the sides of zmesh's, and of the bare one; who is measured comes last.
+# Each case lists the roles of the pattern, and then the roles of the baseline. The last role takes the measurement.
 CASES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
     "lazy-pirate/1": (("bare.echo", "zmesh.lazy_pirate"), PAIR),
     "freelance/1": (("zmesh.freelance_server", "zmesh.freelance"), PAIR),
@@ -375,54 +368,53 @@ GOALS = [
 
 
 def measure(jobs: Sequence[Job]) -> Measured:
-    """One run. Each side connects to the last before it that has said where it listens."""
+    """Measure one run. Each process connects to the address that was announced most recently."""
     peer: Values = {"address": ""}
     with ExitStack() as stack:
         sides = []
         for job in jobs[:-1]:
             sides.append(stack.enter_context(Process(job.towards(peer))))
             stack.callback(sides[-1].kill)
-            said = sides[-1].ask()
-            peer = said if "address" in said else peer
+            report = sides[-1].ask()
+            peer = report if "address" in report else peer
         measuring = stack.enter_context(Process(jobs[-1].towards(peer)))
-        said = measuring.ask(RUN_S)
-        if "warm" in said:
+        report = measuring.ask(RUN_S)
+        if "warm" in report:
             sides[0].tell()
-            said = measuring.ask(RUN_S)
-    return _metrics(said, jobs[-1])
+            report = measuring.ask(RUN_S)
+    return _metrics(report, jobs[-1])
 
 
-def _metrics(said: Values, job: Job) -> Measured:
-    if "p50_us" in said:
-        return {name: float(said[name]) for name in ("p50_us", "p99_us")}
-    rate = float(said["received"]) / float(said["elapsed_s"])
+def _metrics(report: Values, job: Job) -> Measured:
+    if "p50_us" in report:
+        return {name: float(report[name]) for name in ("p50_us", "p99_us")}
+    rate = float(report["received"]) / float(report["elapsed_s"])
     return {
         "messages_per_second": rate,
         "megabytes_per_second": rate * job.size / 1e6,
-        "lost": job.count - float(said["received"]),
+        "lost": job.count - float(report["received"]),
     }
 
 
 def contenders(case: str, scale: float) -> Iterator[Contender]:
-    """The pattern, and its shape."""
+    """Yield the pattern and its bare baseline."""
     size = int(case.partition("/")[2])
     count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
-        job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, way=TCP)
+        job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, transport=TCP)
         yield Contender(system, variant, partial(_measure_anew, [job(role) for role in roles]))
 
 
 def _measure_anew(jobs: Sequence[Job]) -> Measured:
-    """Some servers are told where to listen: at a port that is free now."""
+    """Measure with a new free port, because some servers cannot choose their own."""
     listen = f"tcp://127.0.0.1:{free_port()}"
     return measure([replace(job, listen=listen) for job in jobs])
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    options = benchmark_parser("Patterns beside bare pyzmq sockets of the same shape.").parse_args(argv)
+    options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case in CASES:
         if results.wants(case):

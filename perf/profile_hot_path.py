@@ -1,14 +1,14 @@
-"""Where a 64-byte message's time goes, stage by stage, in nanoseconds. Run: ``python perf/profile_hot_path.py``.
+"""Times each stage of sending and receiving a 64 B message, in nanoseconds.
 
-Each stage is the library's own code, called in a loop in one process with the batch that the one-way benchmark makes:
-one frame of messages. The lines called *whole* give it as it runs: CPU time per message of each side of ``one-way/64``,
-of the event loop's thread and of the process (ZeroMQ's input/output thread does the encryption). No profiler is
-attached: one costs more than what it would measure here. This script follows the library's inside and changes with it.
+Run: ``python perf/profile_hot_path.py``.
+
+Each stage calls the library's own code in a loop, with one full frame of messages. The rows marked "whole" come from a
+real run of ``one-way/64``, and show the CPU time of each event loop's thread and of each process. The script uses no
+profiler, whose overhead would exceed the measured times. It depends on zmesh's internals, and must change with them.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import time
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 import zmq
 from harness import mesh
-from harness.runner import Job, at_least, loop_names, play_role, run_on_loop, run_script
+from harness.runner import Job, at_least, loop_names, play_role, run_on_loop, run_script, script_parser
 from throughput import ONE_WAY, run_one_way
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
@@ -41,8 +41,8 @@ from zmesh.messaging.tracing import Tracing
 # -- the stages --------------------------------------------------------------------------------------------------------
 
 
-class DeafOutbox(Outbox):
-    """The real outbox with nothing behind it: a flush throws the frame away."""
+class DiscardingOutbox(Outbox):
+    """The real outbox without a connection. Flushing discards the frame."""
 
     __slots__ = ()
 
@@ -52,7 +52,7 @@ class DeafOutbox(Outbox):
         self.refill(WINDOW_BYTES)
 
     def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
-        raise AssertionError("the messages profiled are small: nothing asks for this")
+        raise AssertionError("the profile sends only small one-way messages")
 
     def is_acknowledged(self, number: int) -> bool:
         return True
@@ -86,7 +86,7 @@ class DeafOutbox(Outbox):
     async def send_large(
         self, route: Route, payload: bytes, label: tuple[str, int] | None = None, correlation: int | None = None
     ) -> int:
-        raise AssertionError("the messages profiled are small: nothing asks for this")
+        raise AssertionError("the profile sends only small one-way messages")
 
     def credit_wanted(self) -> None:
         return None
@@ -97,7 +97,8 @@ class DeafOutbox(Outbox):
 
 PAYLOAD = bytes(64)
 BATCH = FRAME_BYTES // (len(PAYLOAD) + RECORD_OVERHEAD_BYTES) + 1  # messages in a full frame
-WINDOW_BYTES = 1 << 40  # credit is never what a stage waits for
+# The window is so large that no stage waits for credit.
+WINDOW_BYTES = 1 << 40
 SENDER, RECEIVER = 2, 1  # agent ids
 
 
@@ -110,20 +111,20 @@ class Stage(NamedTuple):
 
 
 def new_frame(runs: list[RecordGroup]) -> Frame:
-    """A frame of one batch, or an empty one, as a link makes it."""
+    """Build a frame from record groups, as a link does."""
     return Frame(WIRE_VERSION, 1, 1, 1, 1, WINDOW_BYTES, now_ms(), 0, runs)
 
 
-def new_run() -> RecordGroup:
-    """The records of one batch."""
+def new_record_group() -> RecordGroup:
+    """Build the record group of one batch."""
     return RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
 
 
-class Bench:
+class HotPath:
     """The objects the stages work on."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.outbox = DeafOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
+        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
         self.starter = EagerStarter(loop)
         handlers = RunningHandlers(self.starter, {}, monotonic, Timers(asyncio.get_running_loop(), monotonic, print))
         statistics = Counters()
@@ -146,19 +147,19 @@ class Bench:
         usual = MessageType.COMMAND, MessagePriority.NORMAL, 0
         self.agent._routes.remember(Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, *usual))
         self.sending, self.receiving = SendSession(WINDOW_BYTES), ReceiveSession(4 * 1024 * 1024)
-        self.run = new_run()
+        self.run = new_record_group()
         self.data = encode(new_frame([self.run]))
 
     def count(self, message: AgentMessage) -> None:
-        """The handler of the throughput benchmark, at its shortest."""
+        """Count the message, like the handler of the throughput benchmark."""
         self.received += 1
 
     async def count_later(self, message: AgentMessage) -> None:
-        """The same as a coroutine function that never waits."""
+        """Count the message in a coroutine that never suspends."""
         self.received += 1
 
     def send(self) -> None:
-        """``await agent.send`` for each message of a batch."""
+        """Call ``agent.send`` for each message of a batch."""
         drive(self._send())
         self.outbox.flush()
 
@@ -168,17 +169,15 @@ class Bench:
             await send(RECEIVER, PAYLOAD)
 
     def encode(self) -> None:
-        """Make one frame."""
         encode(new_frame([self.run]))
 
     def commit(self) -> None:
-        """Number a frame, hold it, and take the acknowledgement that lets it go."""
+        """Number a frame, retain it for resending, and process its acknowledgement."""
         now, size = time.monotonic(), len(self.data)
         self.sending.commit(now, BATCH, size, (self.data,))
         self.sending.receive(now, self.sending.next_record, WINDOW_BYTES, rewind=False)
 
     def decode(self) -> None:
-        """Read one frame and check it."""
         decode_frame(self.data)
 
     def accept(self) -> None:
@@ -190,7 +189,6 @@ class Bench:
             session.take_ack()
 
     def make_messages(self) -> None:
-        """Make the ``AgentMessage`` objects."""
         for _ in received_messages(self.run, 1, 0, self.outbox.origin):
             pass
 
@@ -227,7 +225,7 @@ def curve_pair() -> Iterator[tuple[zmq.Socket[bytes], zmq.Socket[bytes]]]:
 
 
 def nanoseconds_per_message(work: Callable[[], object], batches: int) -> float:
-    """What ``work``, which does one batch, costs."""
+    """Time ``work``, which processes one batch, and return its cost per message."""
     samples_ns = []
     for _ in range(batches):
         started = time.perf_counter_ns()
@@ -237,19 +235,19 @@ def nanoseconds_per_message(work: Callable[[], object], batches: int) -> float:
 
 
 def undisturbed(samples_ns: list[int]) -> float:
-    """Per message, the batch a twentieth from the fastest: slower ones shared the core with something else."""
+    """Return the time per message at the 5th percentile. Slower batches shared their core with other work."""
     return sorted(samples_ns)[len(samples_ns) // 20] / BATCH
 
 
 async def measured_in_callback(work: Callable[[], object], batches: int) -> float:
-    """``nanoseconds_per_message`` from a callback of the loop, where the library does its work: in no task."""
+    """Run ``nanoseconds_per_message`` in a loop callback, because the library also does this work outside a task."""
     result: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_soon(lambda: result.set_result(nanoseconds_per_message(work, batches)))
     return await result
 
 
 def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]:
-    """The calls into ZeroMQ that move one frame; its own thread does the rest."""
+    """Time the ZeroMQ calls that send and receive one frame, excluding ZeroMQ's I/O thread."""
     with curve_pair() as (dealer, router):
         sending_ns: list[int] = []
         receiving_ns: list[int] = []
@@ -269,44 +267,43 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
 
 
 async def measure_stages(batches: int) -> list[tuple[str, str, float]]:
-    """Every stage in isolation."""
-    bench = Bench(asyncio.get_running_loop())
+    """Time each stage in isolation."""
+    path = HotPath(asyncio.get_running_loop())
     stages = (
-        Stage("sender", "await agent.send", bench.send),
-        Stage("sender", "encode", bench.encode),
-        Stage("sender", "session: number, hold, acknowledged", bench.commit),
-        Stage("receiver", "decode and check", bench.decode),
-        Stage("receiver", "session: number, credit, ack", bench.accept),
-        Stage("receiver", "make messages", bench.make_messages),
-        Stage("receiver", "make messages, call plain handler", lambda: bench.deliver(bench.plain)),
-        Stage("receiver", "make messages, call coroutine handler", lambda: bench.deliver(bench.coroutine)),
+        Stage("sender", "await agent.send", path.send),
+        Stage("sender", "encode", path.encode),
+        Stage("sender", "session: number, hold, acknowledged", path.commit),
+        Stage("receiver", "decode and check", path.decode),
+        Stage("receiver", "session: number, credit, ack", path.accept),
+        Stage("receiver", "make messages", path.make_messages),
+        Stage("receiver", "make messages, call plain handler", lambda: path.deliver(path.plain)),
+        Stage("receiver", "make messages, call coroutine handler", lambda: path.deliver(path.coroutine)),
     )
     gc.collect()
     rows = [(stage.side, stage.name, await measured_in_callback(stage.run, batches)) for stage in stages]
-    rows += socket_stages(bench.data, batches)
-    await bench.starter.close(None)
+    rows += socket_stages(path.data, batches)
+    await path.starter.close(None)
     return rows
 
 
 def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
-    """CPU time per message of both sides of one-way/64, as it runs."""
+    """Run ``one-way/64``, and yield the CPU time per message of the sender and the receiver."""
     load = ONE_WAY[0]
     sides = (Job(f"zmesh.{role}", count, load.size, load.warmup, loop=loop) for role in ("receive", "send"))
     sent, received = run_one_way(*sides)
-    for side, said in (("sender", sent), ("receiver", received)):
-        yield side, "whole: event loop's thread", float(said["thread_cpu_ns"]) / count
-        yield side, "whole: process, all threads", float(said["cpu_ns"]) / count
+    for side, report in (("sender", sent), ("receiver", received)):
+        yield side, "whole: event loop's thread", float(report["thread_cpu_ns"]) / count
+        yield side, "whole: process, all threads", float(report["cpu_ns"]) / count
     elapsed_ns = float(received["last_ns"]) - float(sent["first_ns"])
     yield "both", "whole: first send to last handled", elapsed_ns / count
 
 
 def main(argv: list[str]) -> int:
-    """Measure and print."""
     if play_role(argv, mesh.ROLES):
         return 0
-    parser = argparse.ArgumentParser(description="Nanoseconds a message, stage by stage, of one-way/64.")
+    parser = script_parser(__doc__)
     parser.add_argument(
-        "--batches", type=at_least(1), default=1000, help=f"of {BATCH} messages, per stage (default: 1,000)"
+        "--batches", type=at_least(1), default=1000, help=f"batches of {BATCH} messages per stage (default: 1,000)"
     )
     parser.add_argument(
         "--count", type=at_least(1), default=1_000_000, help="messages of the whole run (default: 1,000,000)"

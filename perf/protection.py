@@ -1,11 +1,13 @@
-"""What the audit log, sealed messages and encrypted files cost. On a busy machine compare the columns, not the days.
+"""Measures the cost of the audit log, of end-to-end encryption (sealing), and of encryption at rest.
 
-python perf/protection.py
+Run: ``python perf/protection.py``.
+
+The script calls each component directly, in one process. Each result is the median, minimum and maximum of five rounds.
+On a busy machine, compare results only within one run.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import tempfile
 import threading
@@ -14,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from harness.runner import run_script
+from harness.runner import run_script, script_parser
 
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
@@ -30,13 +32,13 @@ STORED = 20_000
 
 
 def show(what: str, unit: str, measure: Callable[[], float]) -> None:
-    """Print the median of the rounds, with the least and the most."""
+    """Print the median, minimum and maximum of several rounds."""
     found = sorted(measure() for _ in range(ROUNDS))
     print(f"{what:58} {statistics.median(found):12,.1f} {unit:10} [{found[0]:,.1f} - {found[-1]:,.1f}]", flush=True)
 
 
 def per_call(work: Callable[[], object], count: int) -> float:
-    """Microseconds of processor time."""
+    """Return the CPU time per call of ``work``, in microseconds."""
     begun = time.process_time()
     for _ in range(count):
         work()
@@ -48,7 +50,7 @@ def audit(keystore: Keystore) -> None:
         return AuditEntry(at_ms=now_ms(), event=AuditEvent.MEMBER_JOINED, node="desk", who="lamp", outcome="allowed")
 
     def note() -> float:
-        """On the thread of the caller alone: the log's own thread has not begun."""
+        """Measure only the caller's cost, by not starting the log's writer thread."""
         log = AuditLog(keystore.audit(), lambda trouble: None)
         return per_call(lambda: log.record(entry()), ENTRIES)
 
@@ -67,9 +69,9 @@ def audit(keystore: Keystore) -> None:
         begun = time.perf_counter()
         return keystore.check_audit().last / (time.perf_counter() - begun)
 
-    show("to note an entry, on the event loop", "us", note)
-    show("entries on the disk", "a second", write)
-    show("zmesh audit verify", "a second", verify)
+    show("event-loop time per audit entry", "us", note)
+    show("audit entries written", "per second", write)
+    show("audit entries verified", "per second", verify)
 
 
 def sealing(keystore: Keystore) -> None:
@@ -81,13 +83,13 @@ def sealing(keystore: Keystore) -> None:
         data = bytes(size)
         sealed = sealer.seal(data, ["desk"], "")
         seal, unseal = partial(sealer.seal, data, ["desk"], ""), partial(sealer.open, sealed, "")
-        show(f"to seal {size:,} bytes ({len(sealed) - size} more)", "us", partial(per_call, seal, SEALED))
-        show(f"to open {size:,} bytes", "us", partial(per_call, unseal, SEALED))
+        show(f"sealing {size:,} bytes (adds {len(sealed) - size})", "us", partial(per_call, seal, SEALED))
+        show(f"unsealing {size:,} bytes", "us", partial(per_call, unseal, SEALED))
     lock.release()
 
 
 def durable(directory: Path) -> float:
-    """Durable messages that reach the disk a second, 100 in each call."""
+    """Return the durable messages written per second, in batches of 100."""
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{time.monotonic_ns()}.sqlite"
     journal = Journal(path, MESSAGES_FILE)
@@ -114,16 +116,16 @@ def durable(directory: Path) -> float:
 
 
 def main(argv: list[str]) -> int:
-    argparse.ArgumentParser(description=__doc__).parse_args(argv)
+    script_parser(__doc__).parse_args(argv)
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as place:
         keystore = Keystore(Path(place), "lab")
         keystore.found(now_ms())
         audit(keystore)
         sealing(keystore)
         nodes = Path(place) / "lab" / "nodes" / "desk"
-        show("durable messages in a plain journal", "a second", lambda: durable(nodes))
+        show("durable messages in a plain journal", "per second", lambda: durable(nodes))
         keystore.encrypt()
-        show("durable messages in an encrypted journal", "a second", lambda: durable(nodes))
+        show("durable messages in an encrypted journal", "per second", lambda: durable(nodes))
     return 0
 
 

@@ -1,8 +1,16 @@
-"""What a relay costs a machine behind NAT. Run as root: ``python perf/relay.py``; it needs ``ip`` and ``nft``.
+"""Measures the overhead of a relay, and how quickly nodes behind a NAT recover from outages.
 
-Whole nodes in network namespaces. Requests and messages go through a relay, and in the same rounds directly, through
-the same routers with mapped ports. The cases ``back/...`` take the time from the moment at which a node has a way again
-until its requests and those of its peer are answered. ``--round-trip-ms 50 --preset wan`` imitates the internet.
+Run as root: ``python perf/relay.py``. It needs ``ip`` and ``nft``.
+
+Nodes run in network namespaces, behind nftables NAT routers. They use ZeroMQ, or TLS with ``TEST_TRANSPORT=tls``. By
+default, the links have no delay. ``--round-trip-ms 50 --preset wan`` imitates the internet, and skips the speed cases.
+
+- ``speed/...``: a peer sends 3,000 requests of 64 B, one at a time, and then 5,000 messages of 64 KiB, to a laptop
+  behind a NAT. The peer is the laptop's relay (``its-relay``), another public member (``one-hidden``), or also behind a
+  NAT (``both-hidden``). The baseline is the same topology with forwarded ports.
+- ``first-join``: the time from joining with a join string until requests succeed in both directions.
+- ``back/...``: the same after a relay fails, or the laptop sleeps, freezes or changes networks. The clock starts as
+  soon as a route exists again. Outages last 10 s, except in ``frozen-briefly`` (5 s) and ``frozen-long`` (40 s).
 """
 
 from __future__ import annotations
@@ -37,12 +45,13 @@ from tests.support.routers import FIRST_PORT, Internet
 REQUESTS, REQUEST_BYTES = 3_000, 64
 MESSAGES, MESSAGE_BYTES = 5_000, 65_536
 BACKLOG_MESSAGES = 1_000
-LEAST = 20  # requests or messages, however small the scale
+MIN_COUNT = 20
 WARMUP_SHARE = 0.1
-SLEEP_S = 10.0  # longer than a frozen node stays a member
+# This is long enough for a frozen node to be declared dead.
+SLEEP_S = 10.0
 FORGETS_AFTER_S = 3
 
-# Who asks whom: the laptop's peer is its relay, another public member, or behind a router too.
+# The laptop's peer is its relay, another public member, or a node behind another NAT.
 PEERS = ("its-relay", "one-hidden", "both-hidden")
 
 
@@ -53,8 +62,8 @@ def world(options: argparse.Namespace) -> Iterator[tuple[Internet, Residents]]:
         yield Internet(stack, options.round_trip_ms / 1000), Residents(stack, Path(directory), preset=options.preset)
 
 
-def at_home(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool = False) -> Resident:
-    """A node behind a router of its own."""
+def behind_nat(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool = False) -> Resident:
+    """Start a node behind its own NAT router, which forwards its ports if ``is_mapped``."""
     router = internet.router()
     machine = internet.machine(router)
     return mesh.start(name, machine, advertise=[router.map_ports(machine, FIRST_PORT)] if is_mapped else [])
@@ -64,49 +73,49 @@ def at_home(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool =
 
 
 def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Measured:
-    """The peer asks the laptop and sends to it, since the other direction may need no relay."""
+    """Measure traffic from the peer to the laptop, because the other direction may need no relay."""
     with world(options) as (internet, mesh):
         peer = server = mesh.start("server", internet.machine())
-        laptop = at_home(internet, mesh, "laptop", is_mapped=is_direct)
+        laptop = behind_nat(internet, mesh, "laptop", is_mapped=is_direct)
         if peer_kind == "one-hidden":
             peer = mesh.start("desk", internet.machine(), relay=False)
         elif peer_kind == "both-hidden":
-            peer = at_home(internet, mesh, "desk", is_mapped=is_direct)
-        way = {"relay": "" if is_direct else server.name, "connection": CONNECTION}
-        requests, messages = (max(LEAST, int(count * options.scale)) for count in (REQUESTS, MESSAGES))
+            peer = behind_nat(internet, mesh, "desk", is_mapped=is_direct)
+        route = {"relay": "" if is_direct else server.name, "connection": CONNECTION}
+        requests, messages = (max(MIN_COUNT, int(count * options.scale)) for count in (REQUESTS, MESSAGES))
         both_ways("reach", peer, laptop)
-        peer.sees(laptop, **way)
+        peer.sees(laptop, **route)
         laptop.sees(peer, connection=CONNECTION)
         peer("time_requests", laptop.agent_id, int(requests * WARMUP_SHARE), REQUEST_BYTES)
         times = latency_values(peer("time_requests", laptop.agent_id, requests, REQUEST_BYTES))
         peer("time_messages", laptop.agent_id, int(messages * WARMUP_SHARE), MESSAGE_BYTES)
         rate = messages / peer("time_messages", laptop.agent_id, messages, MESSAGE_BYTES)
-        if not way.items() <= peer("members")[laptop.name].items():
-            raise SideFailed(f"the way to the laptop has changed during a run with {way}")
+        if not route.items() <= peer("members")[laptop.name].items():
+            raise SideFailed(f"the route to the laptop has changed during a run with {route}")
         return {"p50_us": times["p50_us"], "p99_us": times["p99_us"], "messages_per_second": rate}
 
 
-# -- until a node is back ----------------------------------------------------------------------------------------------
+# -- recovery ----------------------------------------------------------------------------------------------------------
 
 Event = Callable[[Internet, Residents], float]
 
 
-def back_after(way_at: float, one: Resident, other: Resident) -> float:
-    return max(map(float, both_ways("reach", one, other))) - way_at
+def recovery_time(routable_at: float, one: Resident, other: Resident) -> float:
+    return max(map(float, both_ways("reach", one, other))) - routable_at
 
 
 def first_join(internet: Internet, mesh: Residents) -> float:
-    """From the moment at which the laptop's program, with its imports done, begins to join with a join string."""
+    """Time a first join with a join string, excluding the program's imports."""
     server = mesh.start("server", internet.machine())
-    laptop = at_home(internet, mesh, "laptop")
-    return back_after(laptop.began(), server, laptop)
+    laptop = behind_nat(internet, mesh, "laptop")
+    return recovery_time(laptop.began(), server, laptop)
 
 
 def settled(internet: Internet, mesh: Residents, *relays: str) -> tuple[Resident, Resident]:
-    """Public nodes of these names, and a laptop and a desk behind two routers, which have talked."""
+    """Start the named relays. Return two nodes behind separate NATs that have already exchanged messages."""
     for name in relays:
         mesh.start(name, internet.machine())
-    laptop, desk = at_home(internet, mesh, "laptop"), at_home(internet, mesh, "desk")
+    laptop, desk = behind_nat(internet, mesh, "laptop"), behind_nat(internet, mesh, "desk")
     for node in (laptop, desk):
         soon(lambda: len(node("members")[node.name]["relays"]) == len(relays), lambda: node("members"))  # noqa: B023 - called at once
     both_ways("talk", laptop, desk)
@@ -117,17 +126,17 @@ def relay_fails(number: signal.Signals, internet: Internet, mesh: Residents) -> 
     laptop, desk = settled(internet, mesh, "server", "spare")
     relay = next(node for node in mesh.all if node.name == desk.sees(laptop)["relay"])
     relay.signal(number)
-    return back_after(time.monotonic(), laptop, desk)
+    return recovery_time(time.monotonic(), laptop, desk)
 
 
 def only_relay_restarts(internet: Internet, mesh: Residents) -> float:
-    """From the moment at which the relay's program begins to join."""
+    """Time the recovery from the moment at which the restarted relay begins to join."""
     laptop, desk = settled(internet, mesh, "server")
     server = mesh.all[0]
     server.kill()
     time.sleep(SLEEP_S)
     server.start()
-    return back_after(server.began(), laptop, desk)
+    return recovery_time(server.began(), laptop, desk)
 
 
 def laptop_sleeps(internet: Internet, mesh: Residents) -> float:
@@ -137,41 +146,41 @@ def laptop_sleeps(internet: Internet, mesh: Residents) -> float:
     time.sleep(SLEEP_S)
     laptop.signal(signal.SIGCONT)
     internet.link_up(laptop.machine)
-    return back_after(time.monotonic(), laptop, desk)
+    return recovery_time(time.monotonic(), laptop, desk)
 
 
 def laptop_is_frozen(frozen_s: float, internet: Internet, mesh: Residents) -> float:
-    """Its machine stays connected, and both nodes have more to send than their windows hold."""
+    """Suspend the laptop's process while its machine stays connected, and both nodes have a backlog to send."""
     laptop, desk = settled(internet, mesh, "server")
     for sender, receiver in ((desk, laptop), (laptop, desk)):
         sender("start_transfer", receiver.agent_id, "upload", BACKLOG_MESSAGES, MESSAGE_BYTES)
     laptop.signal(signal.SIGSTOP)
     time.sleep(frozen_s)
     laptop.signal(signal.SIGCONT)
-    return back_after(time.monotonic(), laptop, desk)
+    return recovery_time(time.monotonic(), laptop, desk)
 
 
 def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents, offline_s: float = 0.0) -> float:
-    """On the "lan" it is beside the server, and the desk can dial it."""
+    """Move the laptop between networks. "lan" is the server's network, where the desk can reach it directly."""
     mesh.start("server", internet.machine())
     routers = [None if place == "lan" else internet.router() for place in (before, after)]
-    laptop, desk = mesh.start("laptop", internet.machine(routers[0])), at_home(internet, mesh, "desk")
+    laptop, desk = mesh.start("laptop", internet.machine(routers[0])), behind_nat(internet, mesh, "desk")
     both_ways("talk", laptop, desk)
     if offline_s:
         laptop.machine.run_ip("addr", "flush", "dev", laptop.machine.LINK)
         laptop.machine.link_down()
         time.sleep(offline_s)
     internet.move(laptop.machine, routers[1])
-    return back_after(time.monotonic(), laptop, desk)
+    return recovery_time(time.monotonic(), laptop, desk)
 
 
 def router_forgets(internet: Internet, mesh: Residents) -> float:
-    """From the end of a silence in which the router has forgotten each idle connection."""
+    """Time the recovery after the NAT router has dropped all idle connections."""
     server = mesh.start("server", internet.machine())
     laptop = mesh.start("laptop", internet.machine(internet.router(forgets_after_s=FORGETS_AFTER_S)))
     both_ways("talk", laptop, server)
     time.sleep(2 * FORGETS_AFTER_S)
-    return back_after(time.monotonic(), laptop, server)
+    return recovery_time(time.monotonic(), laptop, server)
 
 
 EVENTS: dict[str, Event] = {
@@ -203,18 +212,21 @@ def timed(event: Event, options: argparse.Namespace) -> Measured:
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
-    parser = benchmark_parser("Nodes behind NAT: through a relay, and directly.")
+    parser = benchmark_parser(__doc__)
     parser.add_argument(
-        "--round-trip-ms", type=above_zero, default=0.0, help="from each router to the relays (default: no delay)"
+        "--round-trip-ms",
+        type=above_zero,
+        default=0.0,
+        help="round trip from each router to the relays (default: no delay)",
     )
-    parser.add_argument("--preset", choices=["lan", "wan"], default="lan", help="of all nodes (default: lan)")
+    parser.add_argument("--preset", choices=["lan", "wan"], default="lan", help="timing preset (default: lan)")
     options = parser.parse_args(argv)
     if os.geteuid() != 0:
         sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
     results = Results(GOALS, options)
     for peer in PEERS:
-        if not options.round_trip_ms and results.wants(case := f"speed/{peer}"):  # they would only show the delay
+        # With a delay, the speed cases would measure nothing but that delay.
+        if not options.round_trip_ms and results.wants(case := f"speed/{peer}"):
             relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
             direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))
             run_interleaved(results, case, [relayed, direct], options.runs)

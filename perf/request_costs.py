@@ -1,4 +1,7 @@
-"""What the options and the destination of a request cost: the table ``requests/100`` of ``cliffs.py``."""
+"""Measures the CPU time that each option and destination adds to a request, with 100 requests in flight.
+
+Run: ``python perf/request_costs.py``. It is short for ``python perf/cliffs.py --case requests/100``.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,16 @@
-"""How long it takes until a revoked machine is shut out everywhere.
+"""Measures how long all nodes take to disconnect from a revoked machine.
 
-Run: ``python perf/revocation.py``. Real nodes, in one process and on loopback, each with a home directory of its own.
-One after the other is revoked and let in again. Measured is the time from the call, or from the command, until each
-other node lists the machine as gone; by then it ends its connections with it. ``--simulated`` does the same with as
-many nodes in the simulator, over links of 0.2 to 2 ms that lose 1% of what is sent.
+Run: ``python perf/revocation.py --rounds 5``.
+
+Each machine is a real node with its own home directory, and all run in one process, on loopback. They are revoked and
+reinstated in turn. The result is the time from ``network.revoke``, or from the equivalent of ``zmesh revoke``, until
+each other node lists the machine as gone, at which point it closes its connections to that machine.
+
+``--simulated N`` uses N nodes in the simulator instead, with delays of 0.2 to 2 ms and 1% packet loss.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import logging
 import tempfile
@@ -17,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from harness.runner import at_least, run_script
+from harness.runner import at_least, run_script, script_parser
 
 import zmesh
 from tests.subjects.revocation import RevocationMesh
@@ -27,25 +29,24 @@ from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.world import World
 
 POLL_S = 0.001
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 def is_active(node: zmesh.AgentNetwork, name: str) -> bool:
-    """Whether the node takes the other one for a member that lives."""
+    """Return whether ``node`` lists the named node as an active member."""
     return any(each.node_id == name for each in node.registry.nodes(zmesh.NodeStatus.ACTIVE))
 
 
 def is_gone(node: zmesh.AgentNetwork, name: str) -> bool:
-    """Whether the node does not."""
     return not is_active(node, name)
 
 
 async def times_until(nodes: list[zmesh.AgentNetwork], condition: Callable[[zmesh.AgentNetwork], bool]) -> list[float]:
-    """After how many seconds the condition holds at each node."""
+    """Return the seconds that each node took to meet the condition."""
     began, waiting, times = time.monotonic(), list(nodes), list[float]()
     while waiting:
         now = time.monotonic() - began
-        assert now < PATIENCE_S, f"{[node.node_id for node in waiting]} have not heard of it"
+        assert now < TIMEOUT_S, f"{[node.node_id for node in waiting]} did not see the change in time"
         done = [node for node in waiting if condition(node)]
         times += [now] * len(done)
         waiting = [node for node in waiting if node not in done]
@@ -54,7 +55,7 @@ async def times_until(nodes: list[zmesh.AgentNetwork], condition: Callable[[zmes
 
 
 async def start(home: Path, name: str, join: str | None, address: str) -> zmesh.AgentNetwork:
-    """A machine with a home directory of its own."""
+    """Start a node with its own home directory, which makes it a separate machine."""
     config = zmesh.NetworkConfig(
         home=home / name, node_id=name, listen="tcp://127.0.0.1:0", mdns=False, join=join, mesh="measured"
     )
@@ -64,7 +65,7 @@ async def start(home: Path, name: str, join: str | None, address: str) -> zmesh.
 
 
 async def measure(machines: int, rounds: int, *, by_command: bool) -> list[float]:
-    """Revoke one machine after the other. Returns the time of each other node each time."""
+    """Revoke the machines in turn, and return how long each other node took to notice each revocation."""
     times: list[float] = []
     with tempfile.TemporaryDirectory() as directory:
         home = Path(directory)
@@ -72,7 +73,7 @@ async def measure(machines: int, rounds: int, *, by_command: bool) -> list[float
         nodes = [founder]
         for number in range(1, machines):
             nodes.append(await start(home, f"m{number}", founder.invite(), founder.info().addresses[0]))
-        await asyncio.gather(*(node.registry.wait_for_nodes(machines, PATIENCE_S) for node in nodes))
+        await asyncio.gather(*(node.registry.wait_for_nodes(machines, TIMEOUT_S) for node in nodes))
         for turn in range(rounds):
             name = f"m{1 + turn % (machines - 1)}"
             others = [node for node in nodes if node.node_id != name]
@@ -91,7 +92,7 @@ async def measure(machines: int, rounds: int, *, by_command: bool) -> list[float
 
 
 def simulate(machines: int, rounds: int) -> list[float]:
-    """The same in the simulator, in its time."""
+    """Revoke one machine per round in the simulator, and return the simulated times until each node notices."""
     times: list[float] = []
     for seed in range(rounds):
         world = World(seed, conditions=Conditions(Delay.exponential(0.0002, 0.002), loss=0.01))
@@ -102,7 +103,7 @@ def simulate(machines: int, rounds: int) -> list[float]:
         mesh.rule(names[0], names[1])
         began, waiting = world.now, mesh.good()
         while waiting:
-            assert world.now - began < PATIENCE_S, f"{len(waiting)} have not heard of it"
+            assert world.now - began < TIMEOUT_S, f"{len(waiting)} nodes did not see the revocation in time"
             world.run_for(POLL_S)
             left = [node for node in waiting if names[1] in node.machine.view.members]
             times += [world.now - began] * (len(waiting) - len(left))
@@ -112,19 +113,18 @@ def simulate(machines: int, rounds: int) -> list[float]:
 
 
 def show(case: str, times: list[float]) -> None:
-    """Print the spread."""
+    """Print the median, the 99th percentile and the maximum."""
     times.sort()
     shares = [times[min(len(times) - 1, int(len(times) * share))] for share in (0.5, 0.99)]
     p50, p99 = (f"{1000 * value:,.0f} ms" for value in shares)
-    print(f"{case}: p50 {p50}, p99 {p99}, most {1000 * times[-1]:,.0f} ms ({len(times):,} times)", flush=True)
+    print(f"{case}: p50 {p50}, p99 {p99}, max {1000 * times[-1]:,.0f} ms ({len(times):,} samples)", flush=True)
 
 
 def main(argv: list[str]) -> int:
-    """Measure, and print a line for each case."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--machines", type=at_least(2), default=8, help="how many real nodes (8)")
-    parser.add_argument("--rounds", type=at_least(1), default=20, help="how many machines are revoked (20)")
-    parser.add_argument("--simulated", type=at_least(2), help="how many nodes in the simulator, instead")
+    parser = script_parser(__doc__)
+    parser.add_argument("--machines", type=at_least(2), default=8, help="number of real nodes (default: 8)")
+    parser.add_argument("--rounds", type=at_least(1), default=20, help="number of revocations (default: 20)")
+    parser.add_argument("--simulated", type=at_least(2), help="simulate this many nodes instead")
     arguments = parser.parse_args(argv)
     logging.getLogger("zmesh").setLevel(logging.CRITICAL)  # each revocation is reported on each node
     if arguments.simulated:

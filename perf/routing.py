@@ -1,9 +1,12 @@
-"""What routing by capability costs and gains, beside messages by id in the same run. Run: ``python perf/routing.py``.
+"""Compares the load-balancing strategies with each other, and with sending to an agent id.
 
-Two processes over Unix sockets, eight agents on the one, a sender on the other. ``sends``: acknowledged messages,
-by least outstanding; ``sends-by-strategy``: by each strategy. ``requests``: 1,000 in flight. ``tail``: 16 in flight at
-handlers that take 5 ms, but for one of the eight, which takes 200: what a choice by load, and a hedge after 30 ms, make
-of the slowest answers.
+Run: ``python perf/routing.py``. One process sends over a Unix socket to another, whose eight agents share a capability.
+
+- ``sends/64``: the throughput of acknowledged messages with the least-outstanding strategy.
+- ``sends-by-strategy/64``: the same for every strategy.
+- ``requests/1000``: requests per second, with 1,000 in flight.
+- ``tail/16``: latency percentiles with 16 requests in flight, when one agent takes 200 ms and the others take 5 ms. One
+  variant hedges its requests after 30 ms.
 """
 
 from __future__ import annotations
@@ -38,20 +41,22 @@ from throughput import measure_one_way
 
 import zmesh
 
-# -- the sides: a node with eight agents that can all do the same, and one that uses them ------------------------------
+# -- the sides: a node with eight equivalent agents, and a sender ------------------------------------------------------
 
 AGENTS = 8
 SENDER = 1000
-BY_ID = "by-id"  # the job's pattern: no choice at all
+# This ``Job.pattern`` selects the baseline, which has no load balancing.
+BY_ID = "by-id"
 HEDGED = "round-robin,hedged"
 WORK = "work"
 DEADLINE_S = 10.0
-USUAL_S, SLOW_S = 0.005, 0.2  # what a handler waits for; the slow one is agent 1
+# These are the handlers' durations in the tail case, where agent 1 is slow.
+USUAL_S, SLOW_S = 0.005, 0.2
 HEDGE_AFTER_S = 0.03
 
 
 def destination(job: Job) -> int | zmesh.Capability:
-    """Where the job's pattern sends to."""
+    """Return the agent id or the capability that ``job.pattern`` selects."""
     if job.pattern == BY_ID:
         return 1
     choice = zmesh.Choice(job.pattern.partition(",")[0])
@@ -60,7 +65,7 @@ def destination(job: Job) -> int | zmesh.Capability:
 
 @side
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Eight agents count together what comes for any of them."""
+    """Count the messages that all eight agents receive."""
     tally = Tally(channel, job)
     for agent_id in range(1, AGENTS + 1):
         await network.register_agent(agent_id, [WORK], handler=tally.handle)
@@ -71,7 +76,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """``await agent.send`` for each message, then wait until all are acknowledged."""
+    """Send all messages, and wait until the last is acknowledged."""
     agent = await network.register_agent(SENDER)
     await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
     await send_all(network, agent, destination(job), channel, job)
@@ -79,7 +84,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Eight agents that answer at once; or, for the tail, after 5 ms, and the first after 200."""
+    """Run eight echo agents. They delay their replies if ``job.number`` is set, as in the tail case."""
 
     async def answer(message: zmesh.AgentMessage) -> bytes:
         return message.payload
@@ -100,11 +105,11 @@ async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 @side
 async def ask(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """``in_flight`` tasks, each awaiting its own request; and how long each took."""
+    """Send requests from ``job.in_flight`` tasks, and report their rate and latency."""
     agent = await network.register_agent(SENDER)
     await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
     await _ask_all(agent, job, job.warmup)
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         samples_ns = await _ask_all(agent, job, job.count)
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(
@@ -124,9 +129,9 @@ async def _ask_some(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
     for _ in range(count):
         started = now()
         try:
-            await agent.request(to, payload, timeout_s=DEADLINE_S, **hedge)  # type: ignore[arg-type]  # one of two sets
+            await agent.request(to, payload, timeout_s=DEADLINE_S, **hedge)  # type: ignore[arg-type]  # mixed value types
         except zmesh.RequestTimeout:
-            continue  # counted: it is missing from the answered
+            continue  # The request is reported as lost.
         samples_ns.append(now() - started)
     return samples_ns
 
@@ -154,14 +159,14 @@ GOALS = (Goal(SENDS, "messages_per_second", BY_ID, at_least=0.6),)
 
 
 def contender(pattern: str, loop: str, measure: partial[Measured]) -> Contender:
-    """By a strategy, or, to compare with, by id."""
+    """Return the contender for a strategy, or the baseline for ``BY_ID``."""
     if pattern == BY_ID:
         return Contender("id", f"{BY_ID},{loop}", measure, loop)
     return Contender("zmesh", f"{pattern},{loop}", measure, loop)
 
 
 def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstanding",)) -> Iterator[Contender]:
-    """One way."""
+    """Yield the contenders for one-way throughput."""
     job = partial(Job, count=max(2, int(400_000 * scale)), size=64, warmup=2_000, loop=loop)
     for pattern in (*strategies, BY_ID):
         sides = (job("routing.receive", pattern=pattern), job("routing.send", pattern=pattern))
@@ -169,7 +174,7 @@ def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstandi
 
 
 def requests(scale: float, loop: str) -> Iterator[Contender]:
-    """Many in flight, answered at once."""
+    """Yield the contenders for request throughput."""
     job = partial(Job, count=max(1000, int(100_000 * scale)), size=64, warmup=5_000, in_flight=1000, loop=loop)
     for pattern in (*STRATEGIES, BY_ID):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
@@ -177,7 +182,7 @@ def requests(scale: float, loop: str) -> Iterator[Contender]:
 
 
 def tail(scale: float, loop: str) -> Iterator[Contender]:
-    """A few in flight at agents of which one is slow."""
+    """Yield the contenders for tail latency with one slow agent."""
     job = partial(Job, count=max(320, int(3_000 * scale)), size=64, warmup=200, in_flight=16, number=1, loop=loop)
     for pattern in ("round-robin", HEDGED, "power-of-two", "least-outstanding"):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
@@ -186,19 +191,18 @@ def tail(scale: float, loop: str) -> Iterator[Contender]:
 
 
 def measure_requests(server: Job, client: Job, metrics: tuple[str, ...]) -> Measured:
-    """One run."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
         serving = stack.enter_context(Process(server.at_home(home)))
         asking = stack.enter_context(Process(client.at_home(home).towards(serving.ask())))
-        said = asking.ask(RUN_S)
+        report = asking.ask(RUN_S)
         serving.tell()
-    answered = float(said["received"])
-    figures = {
-        **{name: float(said[name]) for name in ("p50_us", "p99_us", "p999_us")},
-        "requests_per_second": answered / float(said["elapsed_s"]),
-        "lost": float(said["sent"]) - answered,
+    answered = float(report["received"])
+    values = {
+        **{name: float(report[name]) for name in ("p50_us", "p99_us", "p999_us")},
+        "requests_per_second": answered / float(report["elapsed_s"]),
+        "lost": float(report["sent"]) - answered,
     }
-    return {name: figures[name] for name in metrics}
+    return {name: values[name] for name in metrics}
 
 
 CASES: dict[str, Callable[[float, str], Iterator[Contender]]] = {
@@ -210,10 +214,9 @@ CASES: dict[str, Callable[[float, str], Iterator[Contender]]] = {
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    options = benchmark_parser("Routing by capability beside messages by id.").parse_args(argv)
+    options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, contenders in CASES.items():
         if results.wants(case):

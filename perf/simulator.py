@@ -1,8 +1,9 @@
-"""How fast the simulator is: what bounds how much can be proved in it.
+"""Measures the speed of the simulator on one core, which limits how much the simulated tests can cover.
 
-Run: ``python perf/simulator.py``. ``engine/N`` has N hosts of which each beats to ten others once a second, with
-next to nothing in the machine: the event loop itself. ``seeds/SUBJECT`` runs whole trials of zmesh's own machines,
-with faults and checkers. All figures are for one core. ``--profile engine/1000`` shows where the time of a case goes.
+Run: ``python perf/simulator.py``.
+
+- ``engine/N``: the bare event loop, with N hosts that each send a heartbeat to up to ten others once per second.
+- ``seeds/SUBJECT``: complete trials of zmesh's state machines, with faults and checkers.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from zmesh.testing import Host, Process, World, draw_scenario, run_trial
 from zmesh.testing.trials import SUBJECTS, resolve
 
 NEIGHBOURS = 10
-SIZES = {5: 4000.0, 1000: 20.0, 10_000: 4.0}  # simulated seconds for each number of hosts: about as many events
+# This maps each number of hosts to the seconds to simulate, so that all cases have a similar number of events.
+SIZES = {5: 4000.0, 1000: 20.0, 10_000: 4.0}
 SEEDS = 40
 
 
 class Beater(Process):
-    """Beats to its neighbours once a second, and remembers who was heard when."""
+    """Sends a heartbeat to its neighbours once per second, and records the heartbeats that it receives."""
 
     def __init__(self, host: Host, neighbours: list[str]) -> None:
         super().__init__(host)
@@ -51,7 +53,7 @@ class Beater(Process):
 
 
 def measure_engine(hosts: int, simulated_s: float) -> Measured:
-    """The event loop with ``hosts`` hosts."""
+    """Measure the simulator's event loop with hosts that only exchange heartbeats."""
     world = World(1)
     names = [f"n{number}" for number in range(hosts)]
     for number, name in enumerate(names):
@@ -68,7 +70,7 @@ def measure_engine(hosts: int, simulated_s: float) -> Measured:
 
 
 def measure_seeds(subject: str, seeds: int) -> Measured:
-    """Whole trials."""
+    """Measure complete trials of one subject."""
     subject_class = resolve(subject)
     scenarios = [draw_scenario(subject_class.settings, seed) for seed in range(seeds)]
     started = time.process_time()
@@ -81,7 +83,7 @@ def measure_seeds(subject: str, seeds: int) -> Measured:
 
 
 def cases(scale: float) -> Iterator[tuple[str, Callable[[], Measured]]]:
-    """Each case and what measures it."""
+    """Yield the name and the measuring function of each case."""
     for hosts, simulated_s in SIZES.items():
         yield f"engine/{hosts}", partial(measure_engine, hosts, simulated_s * scale)
     for subject in SUBJECTS:
@@ -89,14 +91,14 @@ def cases(scale: float) -> Iterator[tuple[str, Callable[[], Measured]]]:
 
 
 def show_profile(measure: Callable[[], Measured]) -> None:
-    """Where the time goes, by function."""
+    """Run a case under cProfile, and print the most expensive functions."""
     profile = cProfile.Profile()
     profile.runcall(measure)
     pstats.Stats(profile).sort_stats("tottime").print_stats(20)
 
 
 def main(argv: list[str]) -> int:
-    parser: argparse.ArgumentParser = benchmark_parser(__doc__ or "")
+    parser: argparse.ArgumentParser = benchmark_parser(__doc__)
     parser.add_argument(
         "--profile",
         metavar="CASE",

@@ -1,8 +1,9 @@
-"""Messages one way at sizes from 1 KiB to 1 MiB, beside Zenoh. Run: ``python perf/sizes.py``.
+"""Compares the one-way throughput of zmesh and Zenoh at seven message sizes from 1 KiB to 1 MiB.
 
-The sides are those of ``perf/compare.py``, which has only four sizes. The cases ``encrypted/SIZE`` have zmesh over TLS
-and CURVE, and Zenoh over TLS; the cases ``plain/SIZE`` have both with shared memory. All of them send the same number
-of messages.
+Run: ``python perf/sizes.py --kind encrypted``. Zenoh is downloaded into ``build/rivals``.
+
+The setup is that of ``perf/compare.py``, and both systems send the same number of messages. ``encrypted/SIZE`` compares
+zmesh over TLS and CURVE with Zenoh over TLS. In ``plain/SIZE``, both use Unix sockets and shared memory.
 """
 
 from __future__ import annotations
@@ -29,10 +30,12 @@ from harness.runner import (
 )
 
 KIB = 1024
-SIZES = (KIB, 4 * KIB, 16 * KIB, 20 * KIB, 64 * KIB, 256 * KIB, 1024 * KIB)  # above 16 KiB, a payload is attached
-WAYS = {"encrypted": (TLS, CURVE), "plain": (UNIX,)}  # of zmesh; Zenoh takes the first
+# 20 KiB is included because payloads above 16 KiB are sent as attachments.
+SIZES = (KIB, 4 * KIB, 16 * KIB, 20 * KIB, 64 * KIB, 256 * KIB, 1024 * KIB)
+# zmesh is measured on all transports of a kind, and Zenoh only on the first.
+TRANSPORTS = {"encrypted": (TLS, CURVE), "plain": (UNIX,)}
 RUN_BYTES = {"encrypted": 500_000_000, "plain": 4_000_000_000}
-MOST, LEAST = 500_000, 20  # messages of a run
+MAX_COUNT, MIN_COUNT = 500_000, 20  # messages per run
 WARMUP_SHARE = 0.02
 GOALS = (
     *(Goal(f"encrypted/{size}", "messages_per_second", "tls,zenoh", at_least=1.2) for size in SIZES),
@@ -41,32 +44,32 @@ GOALS = (
 
 
 def contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
-    """``identity`` is the file with Zenoh's certificate."""
+    """Yield zmesh on each transport, and then Zenoh. ``identity`` is the path of Zenoh's certificate."""
     from throughput import measure_one_way
 
-    count = max(LEAST, int(min(MOST, RUN_BYTES[kind] // size) * scale))
+    count = max(MIN_COUNT, int(min(MAX_COUNT, RUN_BYTES[kind] // size) * scale))
     job = partial(Job, count=count, size=size, warmup=max(5, int(count * WARMUP_SHARE)), loop=loop)
-    for way in WAYS[kind]:
-        sides = (job(f"zmesh.{role}", way=way) for role in ("receive", "send"))
-        yield Contender(OURS, f"{way},zmesh", partial(measure_one_way, *sides), way=way)
-    way = WAYS[kind][0]
-    key = identity if way == TLS else ""
-    sides = (job(f"rival.{role}", pattern="zenoh", way=way, server_key=key) for role in ("receive", "send"))
-    yield Contender("eclipse-zenoh", f"{way},zenoh", partial(measure_one_way, *sides), way=way)
+    for transport in TRANSPORTS[kind]:
+        sides = (job(f"zmesh.{role}", transport=transport) for role in ("receive", "send"))
+        yield Contender(OURS, f"{transport},zmesh", partial(measure_one_way, *sides), transport=transport)
+    transport = TRANSPORTS[kind][0]
+    key = identity if transport == TLS else ""
+    sides = (job(f"rival.{role}", pattern="zenoh", transport=transport, server_key=key) for role in ("receive", "send"))
+    yield Contender("eclipse-zenoh", f"{transport},zenoh", partial(measure_one_way, *sides), transport=transport)
 
 
 def main(argv: list[str]) -> int:
-    """Play a side, or run the cases asked for and show them."""
     if argv[:1] == [ROLE_FLAG]:
         return compare.main(argv)
-    from harness.compare_run import install, made_identity  # not at the top: the sides do without
+    # These imports are late because the child processes do not need them.
+    from harness.compare_run import install, made_identity
     from harness.rivals import RivalMissing
 
-    parser = benchmark_parser("zmesh beside Zenoh at many sizes: two processes on loopback.")
-    parser.add_argument("--kind", choices=list(WAYS), help="these cases alone (default: both kinds)")
+    parser = benchmark_parser(__doc__)
+    parser.add_argument("--kind", choices=list(TRANSPORTS), help="run only cases of this kind (default: both)")
     options = parser.parse_args(argv)
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]
-    cases = [(kind, size) for kind in WAYS for size in SIZES if options.kind in (None, kind)]
+    cases = [(kind, size) for kind in TRANSPORTS for size in SIZES if options.kind in (None, kind)]
     with made_identity() as identity:
         for kind, size in cases:
             if results.wants(case := f"{kind}/{size}"):
@@ -74,8 +77,8 @@ def main(argv: list[str]) -> int:
                     install("eclipse-zenoh")
                 except RivalMissing as error:
                     sys.exit(f"{sys.argv[0]}: {error}")
-                taking_part = list(contenders(kind, size, options.scale, loop, identity))
-                run_interleaved(results, case, taking_part, options.runs)
+                participants = list(contenders(kind, size, options.scale, loop, identity))
+                run_interleaved(results, case, participants, options.runs)
     return results.finish()
 
 

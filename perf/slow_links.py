@@ -1,8 +1,10 @@
-"""Urgent requests on a slow link, and throughput on a long one. Run as root: ``python perf/slow_links.py``.
+"""Measures urgent requests on a slow link, and the throughput on a link with a long round trip.
 
-Whole nodes in network namespaces, with a robot behind a NAT router. The cases ``urgent/...`` limit the router to
-2 Mbit/s in each direction, and time CRITICAL requests during a transfer. The cases ``long/...`` give the router a round
-trip of 100 ms instead. ``--against CHECKOUT`` runs another version of zmesh in the same rounds.
+Run as root: ``python perf/slow_links.py``. Nodes run in network namespaces, with a "robot" behind a NAT router.
+
+- ``urgent/...``: the robot sends a CRITICAL request every 0.3 s during a transfer of 5 MB. The router passes 2 Mbit/s
+  in each direction, and drops packets that would wait for more than 100 ms.
+- ``long/...``: the throughput with a round trip of 100 ms, and no bandwidth limit.
 """
 
 from __future__ import annotations
@@ -27,14 +29,15 @@ from tests.support.routers import Internet, Router
 TRANSFER_BYTES = 5_000_000
 URGENT_FOR_S = 6.0
 PAUSE_S = 0.3  # between two urgent requests
-SETTLE_S = 2.0  # for subscriptions, and for the switch to TLS
+# This pause lets subscriptions propagate, and connections switch to TLS.
+SETTLE_S = 2.0
 LONG_ROUND_TRIP_S = 0.1
 LONG_TRANSFER_BYTES = 60_000_000
 
 
 class SlowCase(Struct, frozen=True):
-    kind: str  # of the transfer
-    size: int  # of its messages
+    kind: str  # "upload", "download" or "publish"
+    size: int  # bytes per message
     is_relayed: bool = False  # the server is behind a router too
     uses_tls: bool = True
 
@@ -54,7 +57,7 @@ GOALS = tuple(Goal(case, "max_s", "", at_most=1.0) for case in SLOW_CASES)
 
 @contextmanager
 def world(source: Path, case: SlowCase, round_trip_s: float = 0.0) -> Iterator[tuple[Router, Resident, Resident]]:
-    """The robot's router, the robot, and its server."""
+    """Build the network, and yield the robot's router, the robot and its server."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
         internet = Internet(stack, round_trip_s)
@@ -83,15 +86,14 @@ def urgent(source: Path, case: SlowCase) -> Measured:
 
 
 def long(source: Path, size: int, options: argparse.Namespace) -> Measured:
-    """From a connection that has carried nothing large yet."""
+    """Measure the throughput of a new connection, including the time that it needs to reach full speed."""
     count = max(1, int(LONG_TRANSFER_BYTES * options.scale) // size)
     with world(source, SlowCase("upload", size), LONG_ROUND_TRIP_S) as (_, robot, server):
         return {"megabytes_per_second": count * size / 1e6 / robot("time_messages", server.agent_id, count, size)}
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
-    parser = benchmark_parser("Urgent requests at 2 Mbit/s, and throughput with a round trip of 100 ms.")
+    parser = benchmark_parser(__doc__)
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with the zmesh in this directory")
     options = parser.parse_args(argv)
     if os.geteuid() != 0:

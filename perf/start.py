@@ -1,12 +1,14 @@
-"""How long programs take to start: ``zmesh --version``, and the README's program beside a running node.
+"""Measures the start time of ``zmesh --version``, and of small programs that call a running node.
 
-Each round runs every case once, so the ratios are between neighbours in time. With ``--against``, another checkout runs
-the same program beside a node of its own version. The nodes have the default settings, and follow ``ZMESH_*``.
+Run: ``python perf/start.py``.
+
+The case ``bare`` is Python alone, ``hello`` joins with an ``AgentNetwork``, and ``connect`` uses ``zmesh.connect()``.
+Each round runs every case once, and ratios are computed within a round. With ``--against``, another checkout also runs
+``hello``, with a node of its own version. The nodes use the default settings and the ``ZMESH_*`` variables.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -21,7 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.runner import SideFailed, at_least, file_to_write, run_script
+from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
 
 HERE = Path(__file__).parents[1]
 BARE = "print('python')"
@@ -53,7 +55,7 @@ GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect
 
 
 class Place(NamedTuple):
-    """A checkout, and a directory with the home of its mesh."""
+    """A checkout of zmesh, and a working directory that contains its home directory."""
 
     checkout: Path
     directory: Path
@@ -70,7 +72,7 @@ class Place(NamedTuple):
 
 
 class Times(NamedTuple):
-    answer_s: float  # until its first line
+    answer_s: float  # until the first line of output
     end_s: float  # until the process has ended
     cpu_s: float
 
@@ -111,13 +113,13 @@ def _spread(values: list[float]) -> str:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = script_parser(__doc__)
     parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
     parser.add_argument("--against", type=Path, metavar="DIRECTORY", help="a checkout of another version")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the times of all runs to FILE")
     options = parser.parse_args(argv)
     if options.against is not None and not (options.against / "zmesh/__init__.py").is_file():
-        parser.error(f"{options.against} is no checkout of zmesh")
+        parser.error(f"{options.against} is not a checkout of zmesh")
     times: dict[str, list[Times]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         here = stack.enter_context(_running_node(HERE, "--agent", "shout"))
@@ -130,14 +132,14 @@ def main(argv: list[str]) -> int:
             for name, case in cases.items():
                 times[name].append(_measure(*case))
     print(f"seconds, median [minimum - maximum] of {options.runs} runs")
-    print(f"{'':16}{'to the answer':25}{'to the end':25}processor")
+    print(f"{'':16}{'until first output':25}{'until exit':25}CPU time")
     for name, runs in times.items():
         print(f"{name:16}" + "    ".join(_spread(list(column)) for column in zip(*runs, strict=True)))
     for name, base, goal in GOALS:
         if base in times:
             ratios = [ours.answer_s / theirs.answer_s for ours, theirs in zip(times[name], times[base], strict=True)]
             verdict = "met" if statistics.median(ratios) <= goal else "MISSED"
-            print(f"to the answer, {name} / {base}: {_spread(ratios)}  goal <= {goal:g}: {verdict}")
+            print(f"until first output, {name} / {base}: {_spread(ratios)}  goal <= {goal:g}: {verdict}")
     if options.json is not None:
         rows = {name: [run._asdict() for run in runs] for name, runs in times.items()}
         options.json.write_text(json.dumps(rows, indent=1), encoding="utf-8")

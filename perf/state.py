@@ -1,11 +1,22 @@
-"""Shared state: strong writes beside etcd's and PySyncObj's, leaders that are killed, counters, copies that were apart.
+"""Measures the Raft store and CRDTs, and compares the Raft store with etcd and PySyncObj.
 
-Run: ``python perf/state.py``. Each node is a process with the defaults, so they talk over Unix sockets; three vote on
-the Raft store, each with its file, and a write is acknowledged when two have it on the disk. ``--rival etcd`` and
-``--rival pysyncobj`` run three servers of that kind in the same rounds, over TCP and without encryption too, and
-install them first into ``build/rivals``. ``--clients`` says where the clients are: on the node that leads, as
-PySyncObj's are, on one that follows, or in a process of their own, as etcd's are. ``--profile`` says where the time of
-a strong write goes. Files are in temporary directories: set TMPDIR to measure another disk.
+Run: ``python perf/state.py --case strong-writes/64``.
+
+Three nodes run in separate processes, with default settings and Unix sockets. A write to the Raft store has 100 bytes,
+and is acknowledged when two nodes have fsynced it. Set TMPDIR to measure another disk.
+
+- ``strong-writes/64``, ``strong-reads/64``: linearizable operations per second, with 64 concurrent clients.
+- ``strong-write/1``: the latency of one write at a time.
+- ``leader-killed``: the write outage after the leader is killed, over 200 kills.
+- ``counter``: increments of a CRDT counter per second.
+- ``change``: the time until a change to a CRDT reaches all three nodes.
+- ``apart``: the traffic and the time to resynchronize two nodes when 10 of 100,000 keys differ.
+- ``memory/strong``, ``memory/weak``: one node's memory per 100-byte key, in the Raft store and outside it.
+
+``--rival`` adds a three-server cluster of etcd or PySyncObj on unencrypted TCP, and downloads it into ``build/rivals``.
+etcd's clients run in a separate process, like ``--clients outside``. PySyncObj's clients run in the leader's process,
+like ``--clients leader``. PySyncObj has three variants: ``defaults`` replicates every 100 ms without fsync, ``quick``
+replicates every 10 ms, and ``synced`` also fsyncs each entry.
 """
 
 from __future__ import annotations
@@ -53,28 +64,28 @@ from harness.runner import (
     run_interleaved,
     run_script,
 )
-from harness.servers import free_port
-from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, Group, asks, cpu_ns, crowd, node, own_member, writing
+from harness.servers import etcd_command, free_port
+from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, Group, cpu_ns, node, run_concurrently, writing
 
 import zmesh
 
 # -- the other stores: three servers each, on loopback -----------------------------------------------------------------
 
-# etcd's client is that of ``perf/durable.py``: bytes on a socket, at the member that leads. PySyncObj runs within the
-# process that uses it, so its client is the process that leads. By default it replicates each 100 ms, which ``quick``
-# makes 10, and never syncs its journal; ``synced`` is ``quick`` with a sync after each entry.
+# The etcd client from ``harness.rivals`` writes pre-encoded requests to the leader. PySyncObj is embedded in the
+# process that uses it, so the leader's process is also its client.
 
-KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # of PySyncObj
+KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # PySyncObj's variants
 PYSYNCOBJ = Rival(
     "pysyncobj", "pysyncobj", "", ("pysyncobj",), "pysyncobj/__init__.py", lambda home, port: [], 0, is_from_pypi=True
 )
 POLL_S = 0.1
-TICK_S = 0.05  # that PySyncObj waits for news: its default
-QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01  # the best of those tried, for a crowd
+TICK_S = 0.05  # PySyncObj's default poll timeout
+# Of the values that were tried, these gave the highest throughput with concurrent writes.
+QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01
 
 
 def install(name: str) -> None:
-    """Fetch what is needed. Raises ``RivalMissing``."""
+    """Download the named system if necessary. Raises ``RivalMissing``."""
     {"etcd": RIVALS["etcd"], "pysyncobj": PYSYNCOBJ}[name].install()
 
 
@@ -82,25 +93,25 @@ def install(name: str) -> None:
 
 
 def measure_etcd(job: Job) -> dict[str, Any]:
-    """One run, from three empty servers on; what the client says."""
+    """Run the client against a new etcd cluster, and return its report with the CPU time of all processes."""
     with contextlib.ExitStack() as stack:
         home = stack.enter_context(TemporaryDirectory(prefix="zmesh-perf-"))
         port, pids = stack.enter_context(_etcds(Path(home)))
         before_ns = cpu_ns(pids)
-        said = stack.enter_context(Process(replace(job, address=str(port)))).ask(RUN_S)
-        return {**said, "all_cpu_us": (cpu_ns(pids) - before_ns + said["cpu_ns"]) / 1000}
+        report = stack.enter_context(Process(replace(job, address=str(port)))).ask(RUN_S)
+        return {**report, "all_cpu_us": (cpu_ns(pids) - before_ns + report["cpu_ns"]) / 1000}
 
 
 @contextlib.contextmanager
 def _etcds(home: Path) -> Iterator[tuple[int, list[int]]]:
-    """Three servers; the port of that which leads, and their processes."""
+    """Run three etcd servers, and yield the leader's client port and all process ids."""
     binary = RIVALS["etcd"].install()
     ports = [(free_port(), free_port()) for _ in range(VOTERS)]
     with contextlib.ExitStack() as stack:
         log = stack.enter_context((home / "etcd.log").open("wb"))
         servers = []
         for number in range(VOTERS):
-            command = [str(binary), *_etcd_options(home, number, ports)]
+            command = etcd_command(binary, home, number, ports)
             servers.append(subprocess.Popen(command, stdout=log, stderr=log))
             stack.callback(_end, servers[-1])
         leader = _etcd_leader([client for client, _ in ports])
@@ -115,15 +126,6 @@ def _end(server: subprocess.Popen[bytes]) -> None:
     server.wait()
 
 
-def _etcd_options(home: Path, number: int, ports: list[tuple[int, int]]) -> list[str]:
-    client, peer = (f"http://127.0.0.1:{port}" for port in ports[number])
-    cluster = ",".join(f"node-{each}=http://127.0.0.1:{peer}" for each, (_, peer) in enumerate(ports))
-    urls = ["--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer]
-    group = ["--initial-advertise-peer-urls", peer, "--initial-cluster", cluster]
-    own = ["--name", f"node-{number}", "--data-dir", str(home / f"node-{number}")]
-    return ["--log-level", "error", *own, *urls, *group]
-
-
 def _etcd_leader(ports: list[int]) -> int | None:
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:
@@ -136,9 +138,9 @@ def _etcd_leader(ports: list[int]) -> int | None:
 
 
 def _etcd_status(port: int) -> dict[str, Any] | None:
-    request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")  # loopback
+    request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")
     try:
-        with urllib.request.urlopen(request, timeout=START_S) as answer:  # as above
+        with urllib.request.urlopen(request, timeout=START_S) as answer:
             status: dict[str, Any] = json.load(answer)
             return status
     except OSError:
@@ -146,7 +148,7 @@ def _etcd_status(port: int) -> dict[str, Any] | None:
 
 
 def put_one(channel: Channel, job: Job) -> None:
-    """One ``Put`` at a time."""
+    """Time one etcd ``Put`` at a time."""
     with connect(int(job.address)) as peer:
         put = put_all(peer, b"log", bytes(job.size), 1)
         put(job.warmup)
@@ -162,7 +164,7 @@ def put_one(channel: Channel, job: Job) -> None:
 
 
 def measure_pysyncobj(job: Job) -> dict[str, Any]:
-    """One run: three processes, of which the leader writes."""
+    """Run three PySyncObj processes, and return the leader's report with the CPU time of all three."""
     addresses = ",".join(f"127.0.0.1:{free_port()}" for _ in range(VOTERS))
     with TemporaryDirectory(prefix="zmesh-perf-") as home, contextlib.ExitStack() as stack:
         processes = []
@@ -170,8 +172,8 @@ def measure_pysyncobj(job: Job) -> dict[str, Any]:
             process = Process(replace(job.at_home(home).numbered(number), address=addresses))
             stack.callback(process.kill)
             processes.append(process)
-        said = [process.ask() for process in processes]
-        leader = next(process for process, one in zip(processes, said, strict=True) if one["asks"])
+        report = [process.ask() for process in processes]
+        leader = next(process for process, one in zip(processes, report, strict=True) if one["hosts_clients"])
         before_ns = cpu_ns(process.pid for process in processes)
         leader.tell()
         result = leader.ask(RUN_S)
@@ -179,12 +181,12 @@ def measure_pysyncobj(job: Job) -> dict[str, Any]:
 
 
 def pysyncobj(channel: Channel, job: Job) -> None:
-    """One of the three. Everything happens on one thread, which is quicker than its own."""
+    """Run one PySyncObj node. Ticking it from this thread is faster than using its background thread."""
     log, tick_s = _log_of(job), TICK_S if job.pattern == DEFAULTS else QUICK_TICK_S
     while not log.isReady() or log._getLeader() is None:
         log.doTick(tick_s)
     leads = log._getLeader() == log.selfNode
-    channel.tell(asks=leads)
+    channel.tell(hosts_clients=leads)
     while not (leads and channel.told_within(0)):
         log.doTick(tick_s)
     _put_all(log, tick_s, job, job.warmup)
@@ -202,14 +204,14 @@ def _log_of(job: Job) -> Any:
     if job.pattern == SYNCED:
         _sync_each(__import__("pysyncobj.journal").journal.FileJournal)
 
-    class Table(library.SyncObj):  # type: ignore[misc]  # of a library without types
+    class Table(library.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped.
         def __init__(self) -> None:
             own, *others = _rotated(job.address.split(","), job.number)
             journal = os.path.join(job.home, f"journal-{job.number}")
             super().__init__(own, others, library.SyncObjConf(autoTick=False, journalFile=journal, **settings))
             self.values: dict[str, bytes] = {}
 
-        @library.replicated  # type: ignore[untyped-decorator]  # as above
+        @library.replicated  # type: ignore[untyped-decorator]  # PySyncObj is untyped.
         def put(self, key: str, value: bytes) -> None:
             self.values[key] = value
 
@@ -231,7 +233,7 @@ def _sync_each(journal: Any) -> None:
 
 
 def _put_all(log: Any, tick_s: float, job: Job, count: int) -> int:
-    """So many writes, ``in_flight`` at a time; how many succeeded."""
+    """Make ``count`` writes, ``job.in_flight`` at a time, and return how many succeeded."""
     value, ended, succeeded, begun = bytes(job.size), 0, 0, 0
 
     def told(_result: object, error: int) -> None:
@@ -247,22 +249,21 @@ def _put_all(log: Any, tick_s: float, job: Job, count: int) -> int:
     return succeeded
 
 
-# -- where the time of a strong write goes -----------------------------------------------------------------------------
+# -- profiling writes to the Raft store --------------------------------------------------------------------------------
 
-# First the threads' CPU time is taken without a profiler, then the event loop runs once more with one.
 
 PROFILE_LINES = 30
 
 
-def run(job: Job) -> None:
-    """Both ways, each with a group of its own. The sides report on standard error."""
+def profile_writes(job: Job) -> None:
+    """Print each process's CPU time to standard error, first without cProfile, and then for new nodes with it."""
     for is_profiled in (0, 1):
         with Group.of(replace(job, pattern=OUTSIDE, subscribers=is_profiled)) as group:
             asking = group.asking()
             for process in group.processes:
                 process.tell()
-            said = asking.ask()
-            print(f"\n{job.count / float(said['elapsed_s']):,.0f} writes a second", file=sys.stderr)
+            report = asking.ask()
+            print(f"\n{job.count / float(report['elapsed_s']):,.0f} writes per second", file=sys.stderr)
             for process in group.processes:
                 if process is not asking:
                     process.tell()
@@ -271,18 +272,18 @@ def run(job: Job) -> None:
 
 @node
 async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The client, or a member that serves until it is told that this is over."""
-    is_asking = await asks(network, job)
+    """Profile the client during its writes, or a voter until the script tells it to stop."""
+    is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
-        await crowd(writing(network, job), job, job.warmup)
-    channel.tell(asks=is_asking)
+        await run_concurrently(writing(network, job), job, job.warmup)
+    channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
-    member, profile = own_member(), cProfile.Profile()
+    member, profile = state_nodes.own_replica(), cProfile.Profile()
     before, process_ns = thread_ns(), time.process_time_ns()
     if job.subscribers:
         profile.enable()
     if is_asking:
-        _, elapsed_s = await crowd(writing(network, job), job, job.count)
+        _, elapsed_s = await run_concurrently(writing(network, job), job, job.count)
     else:
         await channel.wait_async()
         elapsed_s = 0.0
@@ -297,12 +298,13 @@ async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
 
 def _report(name: str, used_ns: dict[str, int], job: Job, profile: cProfile.Profile) -> None:
     report = io.StringIO()
-    print(f"\n{name}{', under cProfile' if job.subscribers else ''}: CPU us a write", file=report)
+    print(f"\n{name}{', under cProfile' if job.subscribers else ''}: CPU us per write", file=report)
     for thread, ns in used_ns.items():
         print(f"  {thread:24} {ns / 1000 / job.count:8.2f}", file=report)
     if job.subscribers:
         pstats.Stats(profile, stream=report).strip_dirs().sort_stats("tottime").print_stats(PROFILE_LINES)
-    sys.stderr.write(report.getvalue())  # at once: the others write there too
+    # A single write keeps this report from interleaving with those of the other processes.
+    sys.stderr.write(report.getvalue())
 
 
 ROLES: dict[str, Role] = {
@@ -314,7 +316,6 @@ ROLES: dict[str, Role] = {
 
 PAYLOAD_BYTES = 100
 IN_FLIGHT = 64
-FILL = "fill"
 WRITES, READS, ONE = "strong-writes/64", "strong-reads/64", "strong-write/1"
 KILLED, COUNTER, CHANGE, APART = "leader-killed", "counter", "change", "apart"
 MEMORY = "memory"
@@ -335,32 +336,33 @@ Measure = Callable[[Job], Measured]
 
 
 def group_result(job: Job) -> dict[str, float]:
-    """What the clients of one run say."""
+    """Start the nodes for one run, and return the clients' report."""
     with Group.of(job) as group:
         return group.run()
 
 
 def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
-    """Many operations at a time, by clients that count them."""
-    said = run(job)
-    done = float(said["done"] if "done" in said else said["received"])
-    rate = done / float(said["elapsed_s"])
-    cpu_us = said["all_cpu_us"] / (job.count + job.warmup)
+    """Measure the rate and the CPU time of concurrent operations."""
+    report = run(job)
+    done = float(report["done"] if "done" in report else report["received"])
+    rate = done / float(report["elapsed_s"])
+    cpu_us = report["all_cpu_us"] / (job.count + job.warmup)
     measured = {"requests_per_second": rate, "lost": job.count - done, "cpu_us_per_request": cpu_us}
-    if "writes_per_second" in said:
-        del measured["cpu_us_per_request"]  # of which some were writes
-        measured["times_the_writes"] = rate / said["writes_per_second"]
+    if "writes_per_second" in report:
+        # The CPU time of the read case includes writes, so it would mislead.
+        del measured["cpu_us_per_request"]
+        measured["times_the_writes"] = rate / report["writes_per_second"]
     return measured
 
 
 def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
-    """One at a time."""
-    said = run(job)
-    return {name: said[name] for name in ("p50_us", "p99_us")}
+    """Measure the latency of one operation at a time."""
+    report = run(job)
+    return {name: report[name] for name in ("p50_us", "p99_us")}
 
 
 def measure_killed(job: Job) -> Measured:
-    """Kill the leader again and again, while a fourth process writes."""
+    """Repeatedly kill the leader while a fourth process writes, and measure each outage."""
     outages_ns = []
     with Group.of(job) as group:
         client = group.start(len(group.processes), "state.persistent")
@@ -368,7 +370,8 @@ def measure_killed(job: Job) -> Measured:
         for _ in range(job.count):
             leader = _leader(group)
             client.tell()
-            client.ask(RUN_S)  # what was before
+            # Discard the longest gap from before the kill.
+            client.ask(RUN_S)
             group.processes[leader].signal(signal.SIGKILL)
             client.tell()
             outages_ns.append(int(1e9 * client.ask(RUN_S)["longest_s"]))
@@ -383,20 +386,20 @@ def measure_killed(job: Job) -> Measured:
 
 
 def _leader(group: Group) -> int:
-    """Which of the three leads, when they agree about it."""
+    """Wait until the three voters agree on a leader, and return its index."""
     while True:
         members = group.processes[:-1]
         for process in members:
             process.tell()
-        said = [process.ask(RUN_S) for process in members]
-        leading = [number for number, one in enumerate(said) if one["leads"]]
-        if len(leading) == 1 and len({one["term"] for one in said}) == 1:
+        report = [process.ask(RUN_S) for process in members]
+        leading = [number for number, one in enumerate(report) if one["leads"]]
+        if len(leading) == 1 and len({one["term"] for one in report}) == 1:
             return leading[0]
         time.sleep(0.1)
 
 
 def measure_change(job: Job) -> Measured:
-    """How long it takes until the last of three replicas has a change."""
+    """Measure how long a change takes to reach the last of three replicas."""
     with Group.of(job) as group:
         writer = group.asking()
         writer.tell()
@@ -407,19 +410,19 @@ def measure_change(job: Job) -> Measured:
     return {name: values[name] for name in ("p50_us", "p99_us")}
 
 
-def _times(said: str) -> list[int]:
-    return [int(time_ns) for time_ns in said.split()]
+def _times(report: str) -> list[int]:
+    return [int(time_ns) for time_ns in report.split()]
 
 
 def _with_merged(seen_ns: list[int]) -> list[int]:
-    """Who was told of a later change at once had the earlier one then."""
+    """Give each change that a watcher skipped the arrival time of the next change, which superseded it."""
     for number in reversed(range(len(seen_ns) - 1)):
         seen_ns[number] = seen_ns[number] or seen_ns[number + 1]
     return seen_ns
 
 
 def measure_apart(job: Job) -> Measured:
-    """Stop a node until it is taken for dead, write what it lacks, and let it go on."""
+    """Suspend a node until it is declared dead, write more keys, resume it, and measure how it catches up."""
     with Group.of(job, 1) as group:
         writer, other = group.processes[0], group.start(1, "state.be_apart")
         group.processes.append(other)
@@ -441,7 +444,7 @@ def measure_apart(job: Job) -> Measured:
 
 
 def measure_memory(job: Job) -> Measured:
-    """What a key takes in one process."""
+    """Measure the memory per key in a single node."""
     with Group.of(job, 1) as group:
         return {"bytes_per_key": group.processes[0].ask(RUN_S)["bytes_per_key"]}
 
@@ -450,7 +453,7 @@ def measure_memory(job: Job) -> Measured:
 
 
 def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop and with its clients in each place, then the rivals."""
+    """Yield a zmesh contender for each event loop and client location, and then the other systems."""
     role, count, in_flight, measure = {
         WRITES: ("state.write", 20_000, IN_FLIGHT, measure_many),
         READS: ("state.read", 50_000, IN_FLIGHT, measure_many),
@@ -461,39 +464,45 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
         for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
             ours = replace(job, loop=loop, pattern=place)
             yield Contender(
-                "zmesh", f"clients:{place},{ours.way},{loop}", partial(measure, group_result, ours), loop, ours.way
+                "zmesh",
+                f"clients:{place},{ours.transport},{loop}",
+                partial(measure, group_result, ours),
+                loop,
+                ours.transport,
             )
     if case != READS:
         yield from rivals(job, measure, options.rival)
 
 
 def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
-    """Those asked for."""
+    """Yield the contenders of the named systems."""
     if "etcd" in names:
         client = "rival.etcd" if job.in_flight > 1 else "state.etcd_one"
         one = replace(job, role=client, subscribers=1)
-        yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), way=TCP)
+        yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), transport=TCP)
     if "pysyncobj" in names and job.in_flight > 1:
         for kind in KINDS:
-            one = scaled(replace(job, role="state.pysyncobj", pattern=kind), 0.2)  # it is slow
-            yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", partial(measure, measure_pysyncobj, one), way=TCP)
+            # PySyncObj is slow, so it gets a fifth of the writes.
+            one = scaled(replace(job, role="state.pysyncobj", pattern=kind), 0.2)
+            run = partial(measure, measure_pysyncobj, one)
+            yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", run, transport=TCP)
 
 
-def alone(measure: Measure, job: Job, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
-    """A case without rivals."""
+def zmesh_only(measure: Measure, job: Job, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
+    """Yield the contenders of a case that measures only zmesh."""
     for loop in loops:
         ours = scaled(replace(job, loop=loop), options.scale)
         yield Contender("zmesh", f"{job.pattern or 'defaults'},{loop}", partial(measure, ours), loop)
 
 
 def scaled(job: Job, scale: float) -> Job:
-    """The same job with fewer of everything."""
+    """Return a copy of ``job`` with its operation counts multiplied by ``scale``."""
     least = job.in_flight
     return replace(job, count=max(least, int(job.count * scale)), warmup=max(least, int(job.warmup * scale)))
 
 
 def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Callable[[], Iterator[Contender]]]:
-    """All there are, by name."""
+    """Map the name of each case to a function that yields its contenders."""
     weak: dict[str, tuple[Measure, Job]] = {
         KILLED: (measure_killed, Job("state.mortal", 200, PAYLOAD_BYTES, 0)),
         COUNTER: (partial(measure_many, group_result), Job("state.count", 1_000_000, 0, 100_000)),
@@ -504,34 +513,36 @@ def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Callable[[
     }
     found: dict[str, Callable[[], Iterator[Contender]]] = {}
     found |= {case: partial(strong, case, options, loops) for case in (WRITES, READS, ONE)}
-    return found | {case: partial(alone, *what, options, loops) for case, what in weak.items()}
+    return found | {case: partial(zmesh_only, *what, options, loops) for case, what in weak.items()}
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
-    """The command line."""
-    parser = benchmark_parser("Shared state: three nodes on this machine, a file each.")
+    parser = benchmark_parser(__doc__)
     parser.add_argument(
-        "--rival", action="append", default=[], choices=["etcd", "pysyncobj"], help="in the same rounds"
+        "--rival",
+        action="append",
+        default=[],
+        choices=["etcd", "pysyncobj"],
+        help="also measure this system; may be repeated",
     )
     parser.add_argument(
         "--clients",
         action="append",
         choices=PLACES,
-        help="of strong operations (default: leader; beside etcd also outside)",
+        help="where the Raft store's clients run (default: leader, and also outside with --rival etcd)",
     )
-    parser.add_argument("--profile", action="store_true", help="say where the time of strong writes goes instead")
+    parser.add_argument("--profile", action="store_true", help="only print a CPU profile of Raft writes")
     return parser.parse_args(argv)
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES | state_nodes.ROLES | rivals_module.ROLES):
         return 0
     options = parse(argv)
     loops = loop_names(options.loop)
     if options.profile:
         job = scaled(Job("state.profiled", 20_000, PAYLOAD_BYTES, 2000, IN_FLIGHT, loop=loops[0]), options.scale)
-        run(job)
+        profile_writes(job)
         return 0
     results = Results(GOALS, options)
     try:

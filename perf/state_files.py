@@ -1,12 +1,14 @@
-"""What a transaction of the state files takes beside an fsync, and how long a weak store takes to read.
+"""Measures the transactions of the shared state's SQLite files, and the time to load 100,000 keys.
 
-In turns: SQLite alone with one small row and its commit, which is the fsync; then the log and the shards, each with so
-many entries or items. The ratios are what carries over to other disks.
+Run: ``python perf/state_files.py``.
+
+Three transactions alternate: one small row in bare SQLite, which costs about one fsync, a batch of Raft log entries,
+and a batch of CRDT items. Only their ratios carry over to other disks. The script then opens, verifies and reads a file
+with 100,000 keys.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import sqlite3
 import statistics
@@ -18,7 +20,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from harness.runner import at_least, run_script
+from harness.runner import at_least, run_script, script_parser
 
 from zmesh.base.sqlite.files import PAGE_BYTES
 from zmesh.base.sqlite.journal import Journal
@@ -45,14 +47,14 @@ def sqlite_alone(path: Path) -> sqlite3.Connection:
 
 
 def wait_for(write: Write, turn: int) -> None:
-    """Return when a transaction is told to be stored."""
+    """Start a write, and block until it is committed."""
     told = threading.Event()
     write(turn, lambda value, error: told.set())
     told.wait()
 
 
 def transactions(directory: Path, count: int, payload: bytes, turns: int) -> dict[str, float]:
-    """The medians of each in microseconds, as a caller on another thread waits for it: by the clock, and processor."""
+    """Return the median wall time and CPU time of each kind of transaction, in microseconds."""
     log_file, shards_file = Journal(directory / "log", RAFT_FILE), Journal(directory / "shards", SHARDS_FILE)
     log, shards = RaftLog(log_file), Shards(shards_file)
 
@@ -80,7 +82,7 @@ def transactions(directory: Path, count: int, payload: bytes, turns: int) -> dic
 
 
 def reading(path: Path) -> dict[str, float]:
-    """Seconds to open and check a store of ``KEYS`` keys of 100 bytes, and to load it, shard by shard."""
+    """Return the seconds needed to open and verify a file with ``KEYS`` keys, and to load all its shards."""
     with closing(Journal(path, SHARDS_FILE)) as journal:
         items = [{f"key/{number}": bytes(100) for number in range(shard, KEYS, SHARDS)} for shard in range(SHARDS)]
         Shards(journal).store([ShardChange(shard, CONTEXT, items[shard]) for shard in range(SHARDS)])
@@ -93,11 +95,11 @@ def reading(path: Path) -> dict[str, float]:
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--at-a-time", type=at_least(1), default=64, help="entries, or items, of a transaction")
-    parser.add_argument("--payload", type=at_least(1), default=200, help="bytes")
-    parser.add_argument("--turns", type=at_least(1), default=500, help="default: 500")
-    parser.add_argument("--directory", type=Path, help="on the disk to be measured; default: that of temporary files")
+    parser = script_parser(__doc__)
+    parser.add_argument("--at-a-time", type=at_least(1), default=64, help="entries per transaction (default: 64)")
+    parser.add_argument("--payload", type=at_least(1), default=200, help="bytes per entry (default: 200)")
+    parser.add_argument("--turns", type=at_least(1), default=500, help="transactions of each kind (default: 500)")
+    parser.add_argument("--directory", type=Path, help="a directory on the disk to measure (default: TMPDIR)")
     options = parser.parse_args(argv)
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:
         result = transactions(Path(directory), options.at_a_time, bytes(options.payload), options.turns)

@@ -1,8 +1,9 @@
-"""Streams beside one-way sends in the same run, and how soon a cancellation is there. Run: ``python perf/streams.py``.
+"""Measures the throughput of streams, and the latency of cancellation.
 
-Two processes that talk over Unix sockets, with the defaults everywhere. ``stream/N``: one stream of items of N bytes,
-taken as they come; it is divided by ``await agent.send`` of as many messages of that size. ``cancel/1``: from
-``task.cancel()`` at the requester to the ``CancelledError`` in the handler, one at a time.
+Run: ``python perf/streams.py``. Two processes use default settings and a Unix socket.
+
+- ``stream/N``: one stream of N-byte items, compared with as many calls of ``agent.send`` of that size.
+- ``cancel/1``: the time from the requester's ``task.cancel()`` to the handler's ``CancelledError``.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ from throughput import measure_one_way
 
 import zmesh
 
-# -- the sides: a producer, and a consumer that takes a stream, sends, or cancels --------------------------------------
+# -- the sides: a producer, and a consumer that reads a stream or cancels requests -------------------------------------
 
 
 @side
 async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """An agent that streams as many items as it is asked for, and says when it was cancelled: clocks are one."""
+    """Run an agent that streams items, and another that reports when its last request was cancelled."""
     cancelled: list[int] = []
 
     async def items(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
@@ -67,13 +68,13 @@ async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Take a whole stream, after one to warm up; the clock runs from the request to the end."""
+    """Read a warm-up stream, and then time a second stream from its request to its end."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     async for _ in agent.stream(LISTENING, b"%d" % job.warmup, idle_timeout_s=30):
         pass
     taken = 0
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         async for _ in agent.stream(LISTENING, b"%d" % job.count, idle_timeout_s=30):
             taken += 1
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
@@ -82,19 +83,20 @@ async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def cancel(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Cancel requests one after the other; how long it takes until their handlers have had it."""
+    """Cancel one request at a time, and report how long each cancellation took to reach the handler."""
     agent = await network.register_agent(CONNECTING)
     waiting = LISTENING + 100
     await network.registry.wait_for_agent(waiting, timeout_s=START_S)
     await _cancellation_ns(agent, waiting)
-    async with timed(network, job.way):
+    async with timed(network, job.transport):
         samples = [await _cancellation_ns(agent, waiting) for _ in range(job.count)]
     channel.tell(**latency_values(samples))
 
 
 async def _cancellation_ns(agent: zmesh.Agent, waiting: int) -> int:
     asked = asyncio.create_task(agent.request(waiting, timeout_s=30))
-    await agent.request(waiting, b"?", timeout_s=30)  # the one before has begun
+    # This round trip gives the request above time to reach its handler.
+    await agent.request(waiting, b"?", timeout_s=30)
     cancelled_ns = time.monotonic_ns()
     asked.cancel()
     stopped_ns = 0
@@ -116,7 +118,7 @@ CANCEL = "cancel/1"
 
 
 def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
-    """A stream, and sends."""
+    """Yield the stream, and plain sends as its baseline."""
     job = partial(Job, count=max(100, int(SIZES[size] * scale)), size=size, warmup=200, loop=loop)
     measure = partial(measure_stream, job("streams.produce"), job("streams.take"))
     yield Contender("zmesh", f"stream,{loop}", measure, loop)
@@ -125,43 +127,39 @@ def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
 
 
 def measure_stream(producer: Job, consumer: Job) -> Measured:
-    """One run of one stream."""
-    said = _run(producer, consumer)
-    rate = float(said["received"]) / float(said["elapsed_s"])
+    report = _run(producer, consumer)
+    rate = float(report["received"]) / float(report["elapsed_s"])
     return {
         "messages_per_second": rate,
         "megabytes_per_second": rate * consumer.size / 1e6,
-        "lost": consumer.count - float(said["received"]),
+        "lost": consumer.count - float(report["received"]),
     }
 
 
 def measure_sends(receiver: Job, sender: Job) -> Measured:
-    """One run of sends."""
     measured = measure_one_way(receiver, sender)
     rate = measured["messages_per_second"]
     return {"messages_per_second": rate, "megabytes_per_second": rate * sender.size / 1e6, "lost": measured["lost"]}
 
 
 def measure_cancel(producer: Job, consumer: Job) -> Measured:
-    """One run of cancellations."""
-    said = _run(producer, consumer)
-    return {name: float(said[name]) for name in ("p50_us", "p99_us")}
+    report = _run(producer, consumer)
+    return {name: float(report[name]) for name in ("p50_us", "p99_us")}
 
 
 def _run(producer: Job, consumer: Job) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
         producing = stack.enter_context(Process(producer.at_home(home)))
         consuming = stack.enter_context(Process(consumer.at_home(home).towards(producing.ask())))
-        said = consuming.ask(RUN_S)
+        report = consuming.ask(RUN_S)
         producing.tell()
-        return said
+        return report
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    options = benchmark_parser("Streams beside sends, and cancellation: two processes of one machine.").parse_args(argv)
+    options = benchmark_parser(__doc__).parse_args(argv)
     results = Results((), options)
     for loop in loop_names(options.loop):
         for size in SIZES:

@@ -1,12 +1,15 @@
-"""Messages per second of zmesh and of bare pyzmq. Run: ``python perf/throughput.py``.
+"""Compares the message throughput of zmesh and of bare pyzmq.
 
-``docs/guides/performance.md`` explains the output, and how to measure between two machines.
+Run: ``python perf/throughput.py``. ``docs/guides/performance.md`` explains the output, and how to measure between two
+machines.
 
-Two processes on one machine (nine with ``--fan-out 8``). zmesh is used as its users do: one ``await agent.send`` (or
-``agent.broadcast``) for each message, a handler that receives each, and acknowledgements. The variant ``unix`` is what
-it does on one machine by itself, and is compared with pyzmq without encryption; ``tls`` and ``curve`` are what it does
-between machines, and are compared with pyzmq with CURVE. Broadcasts never go over TLS. The clock runs from the first
-send to the last message handled; ``messages_per_second_receiver`` counts from the first message received.
+- ``one-way/SIZE``: one process calls ``await agent.send`` for each message, and another handles and acknowledges it.
+- ``policy/64``: the same with an access policy of 1,000 rules, compared with no policy.
+- ``--fan-out N``: one process calls ``agent.broadcast`` for N subscriber processes. Broadcasts never use TLS.
+
+zmesh over a Unix socket is compared with unencrypted pyzmq, and zmesh over TLS or CURVE with pyzmq over CURVE. The
+clock runs from the first send to the last handled message, or from the first received message for
+``messages_per_second_receiver``.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ from harness.runner import (
     CURVE,
     RUN_S,
     TCP,
+    TRANSPORTS,
     UNIX,
-    WAYS,
     Contender,
     Goal,
     Job,
@@ -52,7 +55,8 @@ class Load:
     warmup: int
 
 
-DURATION_S = 0.3  # of a run with --scale 1, so that all runs and their processes take less than 30 s
+# A run lasts this long with ``--scale 1``, which keeps the whole script under 30 s.
+DURATION_S = 0.3
 ONE_WAY = (
     Load("one-way/64", 64, 1_000_000, 2_000),
     Load("one-way/1024", 1024, 300_000, 1_000),
@@ -63,7 +67,7 @@ POLICY = Load("policy/64", 64, 1_000_000, 2_000)
 RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
 BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
-FAN_OUT_WAYS = (UNIX, CURVE)  # between machines, published frames always go over PUB/SUB
+FAN_OUT_TRANSPORTS = (UNIX, CURVE)  # between machines, published frames always go over PUB/SUB
 METRICS = ("messages_per_second", "megabytes_per_second")
 ONE_WAY_TABLE = Table("Throughput from one sender to one receiver", METRICS)
 POLICY_TABLE = Table(f"With an access policy of {RULES:,} rules", METRICS, baseline="no policy")
@@ -79,17 +83,17 @@ GOALS = (
 
 
 def measure_one_way(receiver: Job, sender: Job) -> Measured:
-    """The metrics of one run."""
     sent, received = run_one_way(receiver, sender)
     return throughput_of(receiver, sent, [received])
 
 
 def run_one_way(receiver: Job, sender: Job) -> tuple[Values, Values]:
-    """What both sides say of one run: the receiver listens, the sender connects and warms up, then the clock starts."""
+    """Run a receiver and a sender once, and return the sender's report and the receiver's report."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
         receiving = stack.enter_context(Process(receiver.at_home(home)))
         sending = stack.enter_context(Process(sender.at_home(home).towards(receiving.ask())))
-        receiving.ask()  # it has handled the warm-up
+        # Wait until the receiver has handled the warm-up.
+        receiving.ask()
         sending.tell()
         received = receiving.ask(RUN_S)
         sending.tell()
@@ -97,7 +101,7 @@ def run_one_way(receiver: Job, sender: Job) -> tuple[Values, Values]:
 
 
 def measure_fan_out(publisher: Job, subscriber: Job) -> Measured:
-    """One run: all subscribers have heard from the publisher before the clock starts."""
+    """Measure one fan-out run. The clock starts after every subscriber has received a warm-up message."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
         publishing = stack.enter_context(Process(publisher.at_home(home)))
         towards = subscriber.at_home(home).towards(publishing.ask())
@@ -109,13 +113,14 @@ def measure_fan_out(publisher: Job, subscriber: Job) -> Measured:
         received = [process.ask(RUN_S) for process in subscribing]
         publishing.tell()
         sent = publishing.ask()
-        for process in subscribing:  # only now may they end, which takes the processor from those that still receive
+        # Subscribers exit only now, because exiting would take CPU time from those that are still receiving.
+        for process in subscribing:
             process.tell()
         return throughput_of(subscriber, sent, received)
 
 
 def throughput_of(job: Job, sent: Values, received: Sequence[Values]) -> Measured:
-    """The metrics of one run, from what the sides said."""
+    """Compute the metrics of one run from the reports of the sender and the receivers."""
     first_received_ns = min(float(side["first_ns"]) for side in received)
     last_ns = max(float(side["last_ns"]) for side in received)
     messages = sum(float(side["received"]) for side in received)
@@ -136,24 +141,24 @@ def _jobs(load: Load, scale: float) -> partial[Job]:
 
 
 def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then bare pyzmq: blocking, and on each loop."""
-    for loop, way in product(loops, WAYS):
-        job = partial(_jobs(load, scale), loop=loop, way=way)
+    """Yield the one-way contenders: zmesh, blocking pyzmq, and pyzmq on each event loop."""
+    for loop, transport in product(loops, TRANSPORTS):
+        job = partial(_jobs(load, scale), loop=loop, transport=transport)
         measure = partial(measure_one_way, job("zmesh.receive"), job("zmesh.send"))
-        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop, way)
-    for pattern, way in BASELINES:
-        job = partial(_jobs(load, scale), pattern=pattern, way=way)
+        yield Contender("zmesh", f"{transport},acked,{loop}", measure, loop, transport)
+    for pattern, transport in BASELINES:
+        job = partial(_jobs(load, scale), pattern=pattern, transport=transport)
         sender = job("pyzmq.send_one_way")
-        is_detail = way == TCP
+        is_detail = transport == TCP
         measure = partial(measure_one_way, job("pyzmq.receive_one_way"), sender)
-        yield Contender("pyzmq", f"{pattern},{way}", measure, way=way, is_detail=is_detail)
+        yield Contender("pyzmq", f"{pattern},{transport}", measure, transport=transport, is_detail=is_detail)
         for loop in [] if is_detail else loops:
             measure = partial(measure_one_way, job("pyzmq.receive_on_loop", loop=loop), sender)
-            yield Contender("pyzmq", f"add-reader,{pattern},{way},{loop}", measure, loop, way)
+            yield Contender("pyzmq", f"add-reader,{pattern},{transport},{loop}", measure, loop, transport)
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop in a mesh whose policy has many rules, then without a policy."""
+    """Yield zmesh with a large access policy, and zmesh without a policy as the baseline."""
     job = _jobs(load, scale)
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:
@@ -162,19 +167,19 @@ def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Co
 
 
 def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then bare PUB/SUB: blocking, and on each loop."""
+    """Yield the fan-out contenders: zmesh, blocking PUB/SUB, and PUB/SUB on each event loop."""
     job = partial(_jobs(load, scale), subscribers=subscribers)
-    for loop, way in product(loops, FAN_OUT_WAYS):
-        ours = partial(job, loop=loop, way=way)
+    for loop, transport in product(loops, FAN_OUT_TRANSPORTS):
+        ours = partial(job, loop=loop, transport=transport)
         measure = partial(measure_fan_out, ours("zmesh.publish"), ours("zmesh.subscribe"))
-        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop, way)
-    for way in (UNIX, TCP, CURVE):
-        raw = partial(job, way=way)
+        yield Contender("zmesh", f"{transport},acked,{loop}", measure, loop, transport)
+    for transport in (UNIX, TCP, CURVE):
+        raw = partial(job, transport=transport)
         measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe"))
-        yield Contender("pyzmq", f"pub-sub,{way}", measure, way=way, is_detail=way == TCP)
-        for loop in [] if way == TCP else loops:
+        yield Contender("pyzmq", f"pub-sub,{transport}", measure, transport=transport, is_detail=transport == TCP)
+        for loop in [] if transport == TCP else loops:
             measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe_on_loop", loop=loop))
-            yield Contender("pyzmq", f"add-reader,pub-sub,{way},{loop}", measure, loop, way)
+            yield Contender("pyzmq", f"add-reader,pub-sub,{transport},{loop}", measure, loop, transport)
 
 
 def fan_out_case(subscribers: int) -> RemoteCase:
@@ -183,7 +188,7 @@ def fan_out_case(subscribers: int) -> RemoteCase:
 
 
 def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[Workload]:
-    """The cases on one machine."""
+    """Yield the cases that run on one machine."""
     if fan_out:
         case = fan_out_case(fan_out)
         contenders = list(fan_out_contenders(FAN_OUT, fan_out, scale, loops))
@@ -195,12 +200,9 @@ def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[W
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
         return 0
-    parser = benchmark_parser(
-        "Throughput of zmesh: beside bare pyzmq on this machine, or between two machines.", runs=1
-    )
+    parser = benchmark_parser(__doc__, runs=1)
     parser.add_argument("--fan-out", type=at_least(1), metavar="N", help="broadcast to N subscriber processes instead")
     summary.add_options(parser)
     two_machines.add_options(parser)

@@ -1,12 +1,14 @@
-"""Typed topics between attached clients, compared with nats-py in one run.
+"""Compares typed topics with nats-py, between clients that are attached to one node.
 
-It measures scripts that publish one event and exit, the rate of 64-byte events, and the rate of 720p arrays with the
-memory that they need. Scripts start as in ``clients.py``. Linux only, because it reads /proc.
+Run: ``python perf/topics.py``. NATS is downloaded into ``build/rivals``, unless you pass ``--rival none``.
+
+The benchmark measures scripts that publish one event and exit, the rate of 64 B events, and the rate and memory use of
+720p arrays. nats-py encodes its 64 B events with msgspec. Scripts start as in ``clients.py``. The benchmark reads
+/proc, so it needs Linux.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import subprocess
@@ -20,11 +22,11 @@ import msgspec
 from clients import HERE, System, Values, first_line, print_values, private_mb, serving
 from harness.compare_run import install, versions
 from harness.rivals import RIVALS, RivalMissing, running
-from harness.runner import SideFailed, at_least, file_to_write, run_script
+from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
 from harness.servers import SERVERS
 
-# A subscriber that has not received everything after so long has lost events.
-PATIENCE_S = 120
+# A subscriber that has not received everything within this time has lost events.
+TIMEOUT_S = 120
 READING = """
 import msgspec
 
@@ -107,7 +109,7 @@ asyncio.run(main())
 
 @contextlib.contextmanager
 def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
-    """``system.script`` has the publisher, the subscriber, and their further arguments."""
+    """Run a program until the block ends. ``system.script`` holds both programs, and then their extra arguments."""
     with system.start("-c", program, str(count), *system.script[2:]) as process:
         try:
             yield process
@@ -127,14 +129,14 @@ def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[f
             raise SideFailed(f"a publisher of {system.name} has failed")
         seconds = time.perf_counter() - began
         with contextlib.suppress(subprocess.TimeoutExpired):
-            subscriber.wait(PATIENCE_S)
+            subscriber.wait(TIMEOUT_S)
         if subscriber.returncode != 0:
             raise SideFailed(f"the subscriber of {system.name} has not received all {total} events")
         return seconds, (total - 1) / float(first_line(subscriber))
 
 
 def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
-    """Memory is level if its peak in the second half of the run is close to that in the first half."""
+    """Measure the rate of arrays, and the peak memory in each half of the run, which would reveal any growth."""
     samples = []
     with _started(zmesh, FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
         first_line(subscriber)
@@ -143,7 +145,7 @@ def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) ->
                 with contextlib.suppress(OSError, KeyError):  # A process has just exited.
                     samples.append(sum(map(private_mb, (node_pid, publisher.pid, subscriber.pid))))
                 time.sleep(0.05)
-        if publisher.returncode or subscriber.wait(PATIENCE_S):
+        if publisher.returncode or subscriber.wait(TIMEOUT_S):
             raise SideFailed("the arrays have not arrived")
         values["720p arrays per second"]["zmesh"].append((count - 1) / float(first_line(subscriber)))
     memory = values["720p arrays, peak private memory of all three processes, MB"]
@@ -152,10 +154,10 @@ def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) ->
 
 
 def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = script_parser(__doc__)
     parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
-    parser.add_argument("--scripts", type=at_least(1), default=50, help="how many start at once; default: 50")
-    parser.add_argument("--events", type=at_least(2), default=300_000, help="in each run; default: 300000")
+    parser.add_argument("--scripts", type=at_least(1), default=50, help="scripts that start at once; default: 50")
+    parser.add_argument("--events", type=at_least(2), default=300_000, help="events per run; default: 300000")
     parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
     parser.add_argument("--rival", choices=("nats", "none"), default="nats", help="default: nats, which is fetched")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results of all runs to FILE")

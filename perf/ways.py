@@ -1,7 +1,10 @@
-"""What TLS gains over ZeroMQ with CURVE, the two ways between machines. Run: ``python perf/ways.py``.
+"""Compares the two transports between machines: TLS, and ZeroMQ with CURVE.
 
-Two whole nodes on loopback, both ways in the same rounds: one request at a time, 1,000 in flight, and messages one way
-at three sizes. ``perf/compare.py`` has both beside other libraries, and Unix sockets too.
+Run: ``python perf/ways.py``.
+
+Two nodes run in separate processes on loopback. The cases are one request at a time, 1,000 requests in flight, and
+one-way messages of three sizes. A run fails if the kernel's counters show that more than 1% of its bytes used the wrong
+transport.
 """
 
 from __future__ import annotations
@@ -26,13 +29,13 @@ from harness.runner import (
     run_script,
 )
 
-SIZES = {64: 1_000_000, 65_536: 8_000, 1_048_576: 600}  # and how many messages
+SIZES = {64: 1_000_000, 65_536: 8_000, 1_048_576: 600}  # message count by payload size
 WARMUP_SHARE = 0.02
-LEAST = 20  # messages, however small the scale
+MIN_COUNT = 20
 
 
 def contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
-    """TLS, and CURVE as the baseline that it is divided by."""
+    """Yield zmesh over TLS, and zmesh over CURVE as the baseline."""
     kind, number = case.split("/")
     measure: Callable[[Job, Job], Measured] = latency.measure
     size, in_flight = latency.PAYLOAD_BYTES, 1
@@ -43,17 +46,16 @@ def contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
         count, roles = 5_000, ("echo", "request_one")
     else:
         count, roles, in_flight = 200_000, ("echo", "request_many"), int(number)
-    job = partial(Job, count=max(LEAST, int(count * scale)), size=size, warmup=int(count * WARMUP_SHARE), loop=loop)
-    for system, way in (("zmesh", TLS), ("no-tls", CURVE)):
-        sides = (job(f"zmesh.{role}", in_flight=in_flight, way=way) for role in roles)
-        yield Contender(system, f"{way},{loop}", partial(measure, *sides), loop, way)
+    job = partial(Job, count=max(MIN_COUNT, int(count * scale)), size=size, warmup=int(count * WARMUP_SHARE), loop=loop)
+    for system, transport in (("zmesh", TLS), ("no-tls", CURVE)):
+        sides = (job(f"zmesh.{role}", in_flight=in_flight, transport=transport) for role in roles)
+        yield Contender(system, f"{transport},{loop}", partial(measure, *sides), loop, transport)
 
 
 def main(argv: list[str]) -> int:
-    """Run the cases asked for and show them."""
     if play_role(argv, mesh.ROLES):
         return 0
-    options = benchmark_parser("zmesh over TLS and over ZeroMQ: two processes on loopback.").parse_args(argv)
+    options = benchmark_parser(__doc__).parse_args(argv)
     results = Results((), options)
     for case in ("request-reply/1", "request-reply/1000", *(f"one-way/{size}" for size in SIZES)):
         if results.wants(case):

@@ -1,10 +1,15 @@
-"""What whole nodes cost on one machine: at rest, when many start at once, and a thousand of them.
+"""Measures the idle cost and the convergence of up to 1,000 real nodes on one machine.
 
-Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Each node is an ``AgentNetwork`` with its own keys and an
-agent. They have the default timings, except in the case ``thousand``; ``CASES`` says how many share a process.
-They use no Unix sockets, as if each had a machine of its own; with ``--ordinary`` they do, and listen on all
-interfaces. The clock of a join starts when the machines are enrolled and Python has imported zmesh.
-Results: docs/reference/benchmarks.md.
+Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Set ``ZMESH_TRANSPORT=tls`` to measure TLS.
+
+Each node is an ``AgentNetwork`` with its own keys and one agent. Nodes use TCP on loopback, as if they were on separate
+machines. They are enrolled, and zmesh is imported, before the clock starts. All then start at once, with the first node
+as their seed. They have converged when every node lists every other node as active, with its agent.
+
+- ``rest/60``: the CPU time and the memory of an idle node, with one node per process.
+- ``join/60``, ``join/200``: the time to converge, with 1 and with 50 nodes per process.
+- ``thousand``: 1,000 nodes converge, with 80 per process and a heartbeat every 10 s. Then every node answers a request,
+  receives a broadcast, and detects a killed process.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from harness.runner import (
     run_interleaved,
     run_script,
 )
-from harness.whole_mesh import HEARD, PATIENCE_S, Host, WholeMesh, enrolled
+from harness.whole_mesh import HEARD, TIMEOUT_S, Host, WholeMesh, enrolled
 
 import zmesh
 
@@ -45,30 +50,30 @@ SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dea
 Settings = Mapping[str, Any]
 
 
-# -- orders ------------------------------------------------------------------------------------------------------------
+# -- commands that run in the nodes' processes -------------------------------------------------------------------------
 
 
-async def meet(host: Host, nodes: int) -> float:
-    """Start the nodes. Returns the time at which each of them knows every agent, and all nodes as active."""
+async def converge(host: Host, nodes: int) -> float:
+    """Start this process's nodes, and return the time at which they all list every node and agent as active."""
 
     async def one(number: int) -> None:
         if number not in host.networks:
             await host.start(number)
         registry = host.networks[number].registry
         for agent_id in range(1, nodes + 1):
-            await registry.wait_for_agent(agent_id, PATIENCE_S)
-        await registry.wait_for_nodes(nodes, PATIENCE_S)
+            await registry.wait_for_agent(agent_id, TIMEOUT_S)
+        await registry.wait_for_nodes(nodes, TIMEOUT_S)
 
     await asyncio.gather(*map(one, host.configs))
     return time.monotonic()
 
 
-async def ask_the_next(host: Host, nodes: int) -> float:
-    """Have each agent ask one on the other side of the mesh, so that each answers one request."""
+async def request_each_node(host: Host, nodes: int) -> float:
+    """Make each agent send a request to a different node, so that every node answers exactly one."""
 
     async def one(number: int) -> None:
         question = b"from %d" % number
-        answer = await host.agents[number].request((number + nodes // 2) % nodes + 1, question, timeout_s=PATIENCE_S)
+        answer = await host.agents[number].request((number + nodes // 2) % nodes + 1, question, timeout_s=TIMEOUT_S)
         if answer.payload != question:
             raise ValueError(f"node {number} got the answer {answer.payload!r}")
 
@@ -76,8 +81,8 @@ async def ask_the_next(host: Host, nodes: int) -> float:
     return time.monotonic()
 
 
-async def hear_a_broadcast(host: Host) -> float:
-    """Have the founder's agent broadcast, and wait until all others have heard it."""
+async def receive_broadcast(host: Host) -> float:
+    """Broadcast from node 0. In the other processes, wait until every node has received the broadcast."""
     if 0 in host.agents:
         await host.agents[0].broadcast(HEARD)
     else:
@@ -85,7 +90,7 @@ async def hear_a_broadcast(host: Host) -> float:
     return time.monotonic()
 
 
-async def hear_of_the_death(host: Host, agent_id: int) -> float:
+async def detect_death(host: Host, agent_id: int) -> float:
     """Wait until each node lists that agent's node as dead."""
     for network in host.networks.values():
         while (agent := network.registry.agent(agent_id)) and agent.status is not GONE:  # noqa: ASYNC110 - a watch would begin with an event for each member
@@ -93,18 +98,18 @@ async def hear_of_the_death(host: Host, agent_id: int) -> float:
     return time.monotonic()
 
 
-async def dead_ones(host: Host) -> set[str]:
-    """The nodes that any node here lists as dead."""
+async def dead_nodes(host: Host) -> set[str]:
+    """Return the nodes that any node in this process lists as dead."""
     return {node.node_id for network in host.networks.values() for node in network.registry.nodes(GONE)}
 
 
 # -- cases -------------------------------------------------------------------------------------------------------------
 
 
-def _timed(mesh: WholeMesh, order: Callable[..., Any], *arguments: object) -> float:
+def _timed(mesh: WholeMesh, command: Callable[..., Any], *arguments: object) -> float:
     began = time.monotonic()
-    took_s: float = max(mesh.ask(order, *arguments)) - began
-    print(f"  {mesh.nodes} nodes, {order.__name__}: {took_s:.1f} s", flush=True)
+    took_s: float = max(mesh.ask(command, *arguments)) - began
+    print(f"  {mesh.nodes} nodes, {command.__name__}: {took_s:.1f} s", flush=True)
     return took_s
 
 
@@ -114,7 +119,7 @@ def _used_since(mesh: WholeMesh, before: Mapping[str, float]) -> dict[str, float
 
 def _joined(mesh: WholeMesh) -> dict[str, float]:
     before = mesh.cpu_ms()
-    agreed_s = _timed(mesh, meet, mesh.nodes)
+    agreed_s = _timed(mesh, converge, mesh.nodes)
     used = _used_since(mesh, before)
     return {
         "agreed_s": agreed_s,
@@ -133,11 +138,14 @@ def _at_rest(mesh: WholeMesh) -> dict[str, float]:
 
 
 def use(mesh: WholeMesh) -> dict[str, float]:
-    """Each node answers a request, a broadcast reaches all, and all learn that one was killed."""
-    times = {"answered_s": _timed(mesh, ask_the_next, mesh.nodes), "to_the_last_max_s": _timed(mesh, hear_a_broadcast)}
+    """Time a request to every node, a broadcast, and the detection of a killed process."""
+    times = {
+        "answered_s": _timed(mesh, request_each_node, mesh.nodes),
+        "to_the_last_max_s": _timed(mesh, receive_broadcast),
+    }
     mesh.kill(list(mesh.pipes)[-1])
-    times["told_s"] = _timed(mesh, hear_of_the_death, mesh.nodes)
-    return times | {"healthy_removed": len(set().union(*mesh.ask(dead_ones)) - {f"node-{mesh.nodes - 1}"})}
+    times["told_s"] = _timed(mesh, detect_death, mesh.nodes)
+    return times | {"healthy_removed": len(set().union(*mesh.ask(dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
 
 
 def rest(nodes: int, per_process: int, settings: Settings) -> Measured:
@@ -156,7 +164,8 @@ def thousand(nodes: int, per_process: int, settings: Settings) -> Measured:
         return _joined(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
 
 
-CASES: Final = {  # with the number of nodes, and of those in one process
+# Each case has its measuring function, its number of nodes, and its number of nodes per process.
+CASES: Final = {
     "rest/60": (rest, 60, 1),
     "join/60": (join, 60, 1),
     "join/200": (join, 200, 50),
@@ -166,9 +175,9 @@ CASES: Final = {  # with the number of nodes, and of those in one process
 
 def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
-    parser.add_argument("--nodes", type=at_least(2), help="instead of the number that the case is named after")
-    parser.add_argument("--per-process", type=at_least(1), help="nodes that share a process, instead of the case's")
-    parser.add_argument("--ordinary", action="store_true", help="with Unix sockets, and on all interfaces")
+    parser.add_argument("--nodes", type=at_least(2), help="override the case's number of nodes")
+    parser.add_argument("--per-process", type=at_least(1), help="override the case's nodes per process")
+    parser.add_argument("--ordinary", action="store_true", help="use Unix sockets, and listen on all interfaces")
     options = parser.parse_args(argv)
     logging.getLogger("zmesh").setLevel(logging.ERROR)
     settings = {"listen": "tcp://*:0"} if options.ordinary else {"listen": "tcp://127.0.0.1:0", "unix_sockets": False}

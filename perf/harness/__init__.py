@@ -1,1 +1,1 @@
-"""What the benchmark scripts share: the runner, the processes that they measure, and the rivals."""
+"""The code that the benchmark scripts share. Start with ``runner.py``, which explains the terms."""

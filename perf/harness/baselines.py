@@ -1,7 +1,7 @@
-"""Raw pyzmq, as well written as one of its users could: what zmesh is compared with.
+"""The bare pyzmq programs that zmesh is compared with, tuned as an experienced user would tune them.
 
-One message is one ``send`` call, as it is one ``await agent.send`` in zmesh. Queue lengths and copying are those that
-measured fastest (docs/reference/benchmarks.md). The ways are ``ipc://``, and ``tcp://`` with or without CURVE.
+Each message is one ``send`` call, as it is one ``await agent.send`` in zmesh. The queue lengths and the copy settings
+are the fastest that were measured. The transports are ``ipc://``, and ``tcp://`` with or without CURVE.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ from harness.runner import (
 
 RawSocket = zmq.Socket[bytes]
 
-LARGE_BYTES = 64 * 1024  # from here on send and receive without a copy are the faster ones
+# From this size on, zero-copy sending and receiving are faster.
+LARGE_BYTES = 64 * 1024
 UNBOUNDED = 0
-# The send queue of a run with a time limit. Without a bound, the sender would queue minutes of work in that time.
+# These limit the send queue in a run with a time limit. Otherwise, the sender would queue minutes of work.
 QUEUED_MESSAGES = 20_000
 QUEUED_BYTES = 32 * 1024 * 1024
 END = b""  # follows the last message of a run
 
 
 class Pattern(NamedTuple):
-    """The socket types of a pattern, and whether the receiving one gets a routing id before each message."""
+    """The socket types of a pattern, and whether the receiver gets a routing id before each message."""
 
     sending: int
     receiving: int
@@ -57,12 +58,13 @@ PATTERNS = {
 
 @contextmanager
 def opened(kind: int) -> Iterator[RawSocket]:
-    """A socket in a context of its own, closed on leaving."""
+    """Yield a socket in its own context, and close both afterwards."""
     context = zmq.Context()
     socket = context.socket(kind)
     socket.rcvtimeo = int(STALL_S * 1000)
     socket.sndtimeo = int(STALL_S * 1000)
-    socket.sndhwm = socket.rcvhwm = UNBOUNDED  # counts are bounded, and bounded queues measured slower or the same
+    # Bounded queues were no faster, and a run's message count limits their size anyway.
+    socket.sndhwm = socket.rcvhwm = UNBOUNDED
     try:
         yield socket
     finally:
@@ -70,18 +72,18 @@ def opened(kind: int) -> Iterator[RawSocket]:
 
 
 def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
-    """Listen on the job's way and say where, with a fresh CURVE key if it asks for one."""
+    """Bind on the job's transport, and report the address and a new CURVE public key to the script."""
     public, secret = zmq.curve_keypair()
-    if job.way == CURVE:
+    if job.transport == CURVE:
         socket.curve_server = True
         socket.curve_secretkey = secret
-    socket.bind(f"ipc://{job.home}/socket" if job.way == UNIX else "tcp://127.0.0.1:*")
+    socket.bind(f"ipc://{job.home}/socket" if job.transport == UNIX else "tcp://127.0.0.1:*")
     channel.tell(address=socket.getsockopt_string(zmq.LAST_ENDPOINT), server_key=public.decode())
 
 
 def connect(socket: RawSocket, job: Job) -> None:
-    """Connect to the other side, with a CURVE key of its own if the job asks for one."""
-    if job.way == CURVE:
+    """Connect to the other side, with a new key pair if the transport is CURVE."""
+    if job.transport == CURVE:
         socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
         socket.curve_serverkey = job.server_key.encode()
     socket.connect(job.address)
@@ -91,7 +93,7 @@ def connect(socket: RawSocket, job: Job) -> None:
 
 
 def send_one_way(channel: Channel, job: Job) -> None:
-    """The sending side: ``count`` messages as fast as they go, one ``send`` each."""
+    """Send up to ``job.count`` messages as fast as possible, with one ``send`` call each."""
     with opened(PATTERNS[job.pattern].sending) as socket:
         _limit_queue(socket, job)
         connect(socket, job)
@@ -125,7 +127,7 @@ def _send_all(socket: RawSocket, job: Job) -> int:
 
 
 def receive_one_way(channel: Channel, job: Job) -> None:
-    """The receiving side of a pattern: counts, and times from the first message to the last."""
+    """Count messages with blocking calls, and measure the time from the first to the last."""
     pattern = PATTERNS[job.pattern]
     with opened(pattern.receiving) as socket:
         bind(socket, job, channel)
@@ -211,7 +213,7 @@ async def _drain_on_loop(socket: RawSocket, drain: Callable[[int], tuple[int, bo
 
 
 def publish(channel: Channel, job: Job) -> None:
-    """PUB, one message a call; before the clock starts, small messages show every subscriber that it is connected."""
+    """Publish warm-up messages until every subscriber is connected, and then the measured messages."""
     with opened(zmq.PUB) as socket:
         _limit_queue(socket, job)
         socket.set(zmq.XPUB_NODROP, 1)
@@ -225,7 +227,7 @@ def publish(channel: Channel, job: Job) -> None:
 
 
 def subscribe(channel: Channel, job: Job, runner: asyncio.Runner | None = None) -> None:
-    """SUB to everything."""
+    """Subscribe to everything, and count the messages."""
     with opened(zmq.SUB) as socket:
         connect(socket, job)
         socket.subscribe(b"")
@@ -240,21 +242,21 @@ def subscribe_on_loop(channel: Channel, job: Job) -> None:
 
 # -- request and reply -------------------------------------------------------------------------------------------------
 
-# The event loop drives the socket as zmesh does, through ``add_reader`` on its descriptor, because ``zmq.asyncio``
-# takes half as long again. The descriptor signals changes only, and any call on the socket may consume a signal. So
-# each callback reads until ``Again``, and code that sends outside a callback looks at the socket before the loop
-# sleeps.
+# As in zmesh, the event loop watches the socket's descriptor with ``add_reader``, because ``zmq.asyncio`` takes 50%
+# longer. The descriptor is edge-triggered, and any call on the socket may consume an event. Each callback therefore
+# reads until ``Again``, and code that sends outside a callback checks the socket before the loop sleeps.
 
-NOBLOCK = int(zmq.NOBLOCK)  # plain integers: or-ing zmq's enums costs 700 ns a call
+# These are plain integers, because combining pyzmq's enum flags costs 700 ns per call.
+NOBLOCK = int(zmq.NOBLOCK)
 SNDMORE = int(zmq.SNDMORE)
 DEADLINE_S = 10.0
-ID_BYTES = 8  # the number in front of a request of its own
+ID_BYTES = 8  # the request id at the start of a payload
 
 # --- request and reply, one at a time ----------------------------------------------------------------------------
 
 
 def echo_blocking(channel: Channel, job: Job) -> None:
-    """ROUTER that sends back what it gets, with blocking calls."""
+    """Run a ROUTER that echoes each request, with blocking calls."""
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
         recv, send = socket.recv, socket.send
@@ -269,7 +271,7 @@ def echo_blocking(channel: Channel, job: Job) -> None:
 
 
 def request_blocking(channel: Channel, job: Job) -> None:
-    """DEALER that sends the next request when it has the reply to the last."""
+    """Time one request at a time from a blocking DEALER."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         _round_trips(socket, job, job.warmup)
@@ -330,7 +332,7 @@ def _pipeline(socket: RawSocket, job: Job, count: int) -> int:
 
 
 def echo_add_reader(channel: Channel, job: Job) -> None:
-    """ROUTER on ``loop.add_reader`` that sends back what it gets, one frame each."""
+    """Run a ROUTER that echoes each request from an ``add_reader`` callback."""
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
         run_on_loop(job.loop, _serve_echo(socket, channel))
@@ -341,7 +343,8 @@ async def _serve_echo(socket: RawSocket, channel: Channel) -> None:
 
     def on_readable() -> None:
         try:
-            while True:  # until Again: the descriptor tells of changes only
+            # Read until ``Again``, because the descriptor is edge-triggered.
+            while True:
                 peer = recv(NOBLOCK)
                 body = recv(NOBLOCK)
                 send(peer, SNDMORE)
@@ -355,14 +358,14 @@ async def _serve_echo(socket: RawSocket, channel: Channel) -> None:
 
 
 def request_window(channel: Channel, job: Job) -> None:
-    """DEALER on ``loop.add_reader`` that keeps ``in_flight`` requests open; nothing awaits any one of them."""
+    """Keep ``job.in_flight`` requests open from an ``add_reader`` callback, and only count the replies."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         run_on_loop(job.loop, _measure_requests(_WindowClient(socket, job), channel, job))
 
 
 def request_futures(channel: Channel, job: Job) -> None:
-    """The same, with a future, a task and a deadline for every request: what zmesh's caller gets."""
+    """Send requests from ``job.in_flight`` tasks, with a future and a deadline per request, as zmesh does."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         run_on_loop(job.loop, _measure_requests(_FutureClient(socket, job), channel, job))
@@ -399,7 +402,7 @@ async def _measure_requests(client: _WindowClient | _FutureClient, channel: Chan
 
 
 class _WindowClient:
-    """Answers are counted, and each makes room for the next request."""
+    """A client that counts replies, and sends a new request for each of them."""
 
     def __init__(self, socket: RawSocket, job: Job) -> None:
         self._socket = socket
@@ -447,10 +450,10 @@ class _WindowClient:
 
 
 class _FutureClient:
-    """Each request carries a number; its answer completes the future filed under it.
+    """A client that matches each reply to a future by its request id.
 
-    All deadlines are equally long, so the futures lie in the order of theirs, and one sweep a second serves them all:
-    ``asyncio.timeout`` around each request costs a third of the throughput.
+    All requests have the same timeout, so the futures are ordered by deadline, and one sweep per second expires them.
+    Wrapping each request in ``asyncio.timeout`` would cost a third of the throughput.
     """
 
     def __init__(self, socket: RawSocket, job: Job) -> None:

@@ -1,4 +1,4 @@
-"""The rows of ``cliffs.py``, and the two sides that work them off. Both use the public API alone."""
+"""The rows of ``cliffs.py``, and the sender and receiver that run them through the public API."""
 
 from __future__ import annotations
 
@@ -31,12 +31,13 @@ may.publish-to = ["news"]
 may.subscribe-to = ["news", "jobs"]
 """
 
-# The agents of the receiver. The eight that share a capability, and the eight members of a queue, count on from theirs.
+# These are the receiver's agent ids. ``EIGHT`` and ``WORKERS`` each start a range of eight ids, for the agents that
+# share a capability and for the members of a queue group.
 METER, PLAIN, COROUTINE, AWAITING, READER, BURST, TRICKLE, ONE_ITEM, LISTENER, WORKER, VIEWER = range(1, 12)
 EIGHT, WORKERS = 100, 200
-SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # those of the sender
+SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # the sender's agent ids
 
-# What a pair of sides is started with, since it cannot be undone: the ``pattern`` of their jobs.
+# A setup cannot be undone, so each setup gets its own pair of processes. It is passed in ``Job.pattern``.
 DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
 UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
 TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
@@ -54,60 +55,59 @@ SETUPS = {
 
 
 class Counting:
-    """Handlers of every kind, which count what they get."""
+    """Handlers of every kind, which share one count of handled messages."""
 
     def __init__(self) -> None:
         self.handled = 0
 
     def plain(self, _message: AgentMessage) -> None:
-        """Answers nothing."""
         self.handled += 1
 
     async def coroutine(self, message: AgentMessage) -> bytes:
-        """Answers without waiting."""
+        """Reply without suspending."""
         self.handled += 1
         return message.payload
 
     async def awaiting(self, message: AgentMessage) -> bytes:
-        """Answers in the next turn of the loop."""
+        """Reply in the next iteration of the event loop."""
         await asyncio.sleep(0)
         self.handled += 1
         return message.payload
 
     async def read(self, agent: zmesh.Agent) -> None:
-        """Take the messages of an agent that has no handler."""
+        """Read the messages of an agent that has no handler, and reply to requests."""
         async for message in agent:
             self.handled += 1
             if message.message_type is zmesh.MessageType.QUERY:
                 await agent.reply(message, message.payload)
 
     async def one_item(self, message: AgentMessage) -> AsyncIterator[bytes]:
-        """The shortest stream."""
         self.handled += 1
         yield message.payload
 
     async def burst(self, message: AgentMessage) -> AsyncIterator[bytes]:
-        """So many items, without waiting."""
+        """Stream the requested number of items without suspending."""
         for _ in range(int(message.payload)):
             self.handled += 1
             yield b"token "
 
     async def trickle(self, message: AgentMessage) -> AsyncIterator[bytes]:
-        """So many items, one in each turn of the loop."""
+        """Stream the requested number of items, one per iteration of the event loop."""
         for _ in range(int(message.payload)):
             await asyncio.sleep(0)
             self.handled += 1
             yield b"token "
 
     async def meter(self, message: AgentMessage) -> bytes:
-        """Wait until so many messages are handled, and tell the processor time that this process has used."""
-        while self.handled < int(message.payload):  # noqa: ASYNC110  # an event would cost each handler more
+        """Wait until the given number of messages is handled, and reply with this process's CPU time."""
+        # This polls, because signalling an event would add to the cost of every handler.
+        while self.handled < int(message.payload):  # noqa: ASYNC110
             await asyncio.sleep(0.002)
         return b"%d" % time.process_time_ns()
 
 
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """An agent for each way of taking a message."""
+    """Run one agent for each kind of handler and subscription."""
     counting, register = Counting(), network.register_agent
 
     class Keyed:
@@ -144,19 +144,21 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 # -- the sender's work -------------------------------------------------------------------------------------------------
 
-# A loop passes its options itself where a goal is about them: unpacking ``**options`` costs as much as a send.
+# Rows with a tight goal have their own loop with explicit options, because unpacking ``**options`` costs as much as a
+# send.
 
 
 @dataclass
 class Sender:
-    """What the work of a row sends with."""
+    """The node, the agent and the keyed-agent client that the rows use for sending."""
 
     network: zmesh.AgentNetwork
     agent: zmesh.Agent
     keyed: Any = None
 
 
-Work = Callable[[Sender, int], Awaitable[None]]  # sends so many messages, one after the other
+# A work function sends the given number of messages, one after the other.
+Work = Callable[[Sender, int], Awaitable[None]]
 
 
 async def _send(sender: Sender, count: int, to: int | Capability = PLAIN, payload: bytes = PAYLOAD) -> None:
@@ -288,16 +290,18 @@ async def _request_by_key(sender: Sender, count: int) -> None:
 
 @dataclass(frozen=True)
 class Use:
-    """One way to use zmesh: a row of a table."""
+    """One row of a table: a workload, and the conditions under which it runs."""
 
     name: str
     work: Work
     at_most: float | None = None  # the goal, as a multiple of the first row of its table
     setup: str = DEFAULT
-    tasks: int = 1  # that share the work
-    is_in_handler: bool = False  # the work inherits a deadline that is shorter than its own
-    is_local: bool = False  # nothing reaches the other side
-    first_count: int = 100  # messages of the burst that warms up, and shows how many the next one needs
+    tasks: int = 1  # concurrent tasks that share the work
+    # If set, the work runs inside a handler, and so inherits a deadline that is shorter than its own timeout.
+    is_in_handler: bool = False
+    is_local: bool = False  # The messages stay within the sender's node.
+    # This is the size of the first burst, which calibrates the size of the next.
+    first_count: int = 100
 
 
 def _in_setups(work: Work, goals: dict[str, float]) -> list[Use]:
@@ -402,7 +406,7 @@ TABLES = {
 
 
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Work off each burst that the script orders, and tell it the processor time of both ends for one message."""
+    """Run each burst that the script requests, and report the CPU time per message of both processes."""
     sender = Sender(network, await network.register_agent(SENDER))
     await _prepare(sender, job.pattern)
     sent = 0
@@ -429,7 +433,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     await network.register_agent(NEIGHBOUR, handler=Counting().plain)
     await network.register_agent(MIDDLE, handler=burst_in_handler)
     channel.tell(ready=1)
-    while order := await channel.order_async():
+    while order := await channel.next_command():
         case, name, count = json.loads(order)
         if TABLES[case][name].is_in_handler:
             await sender.agent.request(MIDDLE, order.encode(), timeout_s=TIMEOUT_S / 3)
@@ -445,7 +449,8 @@ async def _prepare(sender: Sender, setup: str) -> None:
         sender.keyed = await network.coordinator.keyed("keyed")
     elif setup == UNDER_POLICY:
         await network.apply_policy(POLICY, timeout_s=START_S)
-    elif setup == RELAY:  # as the gateway does for an HTTP request with this header
+    elif setup == RELAY:
+        # Continue a trace, as the gateway does for an HTTP request with this header.
         with network.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01"}):
             await sender.agent.request(METER, b"0")
     elif setup == OVER_TLS:

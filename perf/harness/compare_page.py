@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.compare_rivals import library
-from harness.runner import CURVE, ENCRYPTED, TCP, TLS, UNIX, WAYS
+from harness.runner import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX
 from harness.servers import fetched, from_pypi
 
 # -- the cases, the systems, and why zmesh is not first where it is not ------------------------------------------------
@@ -42,7 +42,7 @@ SYSTEMS = {
         "`agent.request`, with a task and a deadline per request",
         "`agent.broadcast`",
         "the receiver; lost messages are resent",
-        WAYS,
+        TRANSPORTS,
     ),
     "pyzmq": System(
         "pyzmq",
@@ -408,7 +408,7 @@ def _section(case: Case, measured: Mapping[str, Any]) -> str:
 
 
 def _kind_table(kind: str, found: list[Standing]) -> str:
-    our_ways = [way for way in WAYS if any((each.key, each.way) == (OURS, way) for each in found)]
+    our_ways = [way for way in TRANSPORTS if any((each.key, each.way) == (OURS, way) for each in found)]
     has_lost = any(each.lost_percent for each in found)
     head = (kind, "result", *(f"zmesh ({WAY_NAMES[way]}) / library" for way in our_ways), *["lost"] * has_lost)
     return _table(head, (list(_cells(each, our_ways))[: len(head)] for each in found))

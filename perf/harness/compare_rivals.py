@@ -1,8 +1,7 @@
-"""The other systems of ``perf/compare.py``, each played by the same two sides.
+"""Adapters for the other libraries in ``perf/compare.py``, and the roles that run any of them.
 
-``job.pattern`` names the system. Where it has a server, both sides are given the server's address. Where it has none,
-the listening side tells the script its own. Both sides report as those in ``harness.baselines`` and ``harness.mesh``
-do.
+``job.pattern`` names the library. If the library needs a server, both sides get the server's address. Otherwise, the
+listening side reports its own address. The reports have the same keys as in ``harness.baselines`` and ``harness.mesh``.
 """
 
 from __future__ import annotations
@@ -25,44 +24,47 @@ from typing import Any
 from harness.runner import TCP, TLS, UNIX, Channel, Job, Role, Stopwatch, latency_values, run_on_loop
 from harness.servers import SERVERS, free_port
 
-# -- what each system must be able to do -------------------------------------------------------------------------------
+# -- the adapter interface ---------------------------------------------------------------------------------------------
 
-# One message is one call of the system's own API, as it is one ``await agent.send`` in zmesh. Options are the fastest
-# that its documentation offers; where they give something up, a comment says so.
+# Each message is one call of the library's own API, as it is one ``await agent.send`` in zmesh. The options are the
+# fastest that the library documents, and a comment notes any trade-off.
 
-ASKING_S = 10.0  # the deadline of a request, as in the other sides
+REQUEST_TIMEOUT_S = 10.0  # the same as for zmesh and pyzmq
 
-Take = Callable[[int], None]  # told the length of each message; any thread may call it
+# This callback receives the length of each message, and may be called from any thread.
+Take = Callable[[int], None]
 
 
 def library(package: str, module: str) -> Any:
-    """A rival's own module, out of the directory that its packages were fetched into."""
+    """Import a module of another library from its download directory."""
     directory = str(SERVERS / package)
     if directory not in sys.path:
-        sys.path.append(directory)  # behind ours: what both have is taken from ours
+        # Appending lets the project's own version of a shared dependency take precedence.
+        sys.path.append(directory)
     return importlib.import_module(module)
 
 
-def trusting(identity: str) -> ssl.SSLContext:
-    """What a client checks the other side's certificate with."""
+def client_tls_context(identity: str) -> ssl.SSLContext:
+    """Return a client TLS context that trusts the certificate in the file ``identity``."""
     return ssl.create_default_context(cafile=identity)
 
 
 def new_address(job: Job) -> str:
-    """Where a side listens that cannot choose that itself."""
-    return f"{job.home}/socket" if job.way == UNIX else str(free_port())
+    """Return a socket path or a free port, for a library that cannot choose its own address."""
+    return f"{job.home}/socket" if job.transport == UNIX else str(free_port())
 
 
-class Line(ABC):
-    """One rival between two sides. ``job.address`` is a server's, or the other side's; a side that has none listens.
+class Adapter(ABC):
+    """One side's connection through another messaging library.
 
-    An address is a port, or the path of a Unix socket. ``job.server_key`` is the file with the certificate and its key
-    for TLS. A line has one endpoint, so its bytes can take no other way than the job's.
+    ``job.address`` is the port or Unix socket path of the server or the peer. If it is empty, this side listens.
+    ``job.server_key`` is the file with the TLS certificate and key. An adapter has a single endpoint, so its traffic
+    cannot use the wrong transport.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.address = job.address  # which the other side is told
+        self.address = job.address  # announced to the other side
 
     @abstractmethod
     async def open(self) -> None:
@@ -70,11 +72,11 @@ class Line(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Leave nothing that keeps the process from ending."""
+        """Release everything that would keep the process from exiting."""
 
     @abstractmethod
     async def send(self, payload: bytes, count: int) -> None:
-        """So many messages, as fast as they go."""
+        """Send ``count`` messages as fast as possible."""
 
     async def listen(self, take: Take) -> None:
         """Hand the length of each message to ``take`` from now on."""
@@ -85,11 +87,11 @@ class Line(ABC):
         raise NotImplementedError
 
     async def request(self, payload: bytes) -> None:
-        """One request, until it is answered. Raises ``TimeoutError``."""
+        """Send one request, and wait for its reply. Raises ``TimeoutError``."""
         raise NotImplementedError
 
     async def request_all(self, payload: bytes, count: int) -> int:
-        """Many requests, ``job.in_flight`` of them open at a time; how many were answered."""
+        """Send ``count`` requests, ``job.in_flight`` at a time, and return how many were answered."""
         return sum(await asyncio.gather(*(self._request_some(payload, share) for share in self.job.shares(count))))
 
     async def _request_some(self, payload: bytes, count: int) -> int:
@@ -98,7 +100,7 @@ class Line(ABC):
             try:
                 await self.request(payload)
             except TimeoutError:
-                continue  # counted: it is missing from the answered
+                continue  # The request is reported as lost.
             answered += 1
         return answered
 
@@ -109,15 +111,16 @@ NO_LIMIT = -1
 OPTIONS = [("grpc.max_receive_message_length", NO_LIMIT), ("grpc.max_send_message_length", NO_LIMIT)]
 
 
-class Grpc(Line):
-    """One way goes over one stream; a request is a unary call."""
+class Grpc(Adapter):
+    """Sends one-way messages on a stream, and requests as unary calls."""
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        os.environ["GRPC_VERBOSITY"] = "ERROR"  # each closed connection is news to it
+        # Otherwise, gRPC logs every closed connection.
+        os.environ["GRPC_VERBOSITY"] = "ERROR"
         self._grpc = library("grpcio", "grpc")
         self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
-        self._streams: list[Any] = []  # that have been opened, or that clients have opened
+        self._streams: list[Any] = []  # a client's own stream, or a server's stream for each client
         self._reading: list[asyncio.Future[None]] = []
         self._opened = asyncio.Event()
         self._closed = asyncio.Event()
@@ -130,7 +133,7 @@ class Grpc(Line):
             await self._serve()
 
     async def _connect(self) -> None:
-        target, channel = f"{'unix' if self.job.way == UNIX else 'localhost'}:{self.address}", self._grpc.aio
+        target, channel = f"{'unix' if self.job.transport == UNIX else 'localhost'}:{self.address}", self._grpc.aio
         if self._identity:
             credentials = self._grpc.ssl_channel_credentials(self._identity)
             self._end: Any = channel.secure_channel(target, credentials, options=OPTIONS)
@@ -186,24 +189,24 @@ class Grpc(Line):
 
     async def listen(self, take: Take) -> None:
         async def read(stream: Any) -> None:
-            while payload := await stream.read():  # falsy at the end
+            while payload := await stream.read():  # The end-of-stream marker is falsy.
                 take(len(payload))
 
         self._attend = read
         self._reading = [asyncio.ensure_future(read(stream)) for stream in self._streams]
 
     async def echo(self) -> None:
-        """Nothing to do: ``_answer`` is there from the start."""
+        """Do nothing, because ``_serve`` has already registered the handler."""
 
     async def request(self, payload: bytes) -> None:
         try:
-            await self._ask(payload, timeout=ASKING_S)
+            await self._ask(payload, timeout=REQUEST_TIMEOUT_S)
         except self._grpc.aio.AioRpcError as error:
             raise TimeoutError from error
 
 
 class GrpcStream(Grpc):
-    """Requests go over one stream, each answered before the next: quicker, but a slow one holds up the rest."""
+    """Sends requests on one stream. This is faster than unary calls, but a slow request delays all later requests."""
 
     async def echo(self) -> None:
         async def answer(stream: Any) -> None:
@@ -239,12 +242,13 @@ class GrpcStream(Grpc):
 UNLIMITED = 0
 
 
-class Nats(Line):
-    """``publish`` and ``subscribe(cb=)``; ``request`` and ``respond``."""
+class Nats(Adapter):
+    """Uses ``publish`` with a callback subscription, and ``request`` with ``respond``."""
 
     async def open(self) -> None:
-        options: dict[str, Any] = {"tls": trusting(self.job.server_key)} if self.job.server_key else {}
-        logging.getLogger("asyncio").setLevel(logging.ERROR)  # each closed TLS connection is a warning of uvloop's
+        options: dict[str, Any] = {"tls": client_tls_context(self.job.server_key)} if self.job.server_key else {}
+        # Otherwise, uvloop logs a warning for every closed TLS connection.
+        logging.getLogger("asyncio").setLevel(logging.ERROR)
         self._client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{self.address}", **options)
 
     async def close(self) -> None:
@@ -263,7 +267,8 @@ class Nats(Line):
         # By default a subscriber that is slower than its publisher loses messages.
         limits = {"pending_msgs_limit": UNLIMITED, "pending_bytes_limit": UNLIMITED}
         await self._client.subscribe("work", cb=handle, **limits)
-        await self._client.flush()  # the server knows of it now
+        # Wait until the server has registered the subscription.
+        await self._client.flush()
 
     async def echo(self) -> None:
         async def answer(message: Any) -> None:
@@ -273,10 +278,10 @@ class Nats(Line):
         await self._client.flush()
 
     async def request(self, payload: bytes) -> None:
-        await self._client.request("requests", payload, timeout=ASKING_S)
+        await self._client.request("requests", payload, timeout=REQUEST_TIMEOUT_S)
 
 
-# -- nng: a socket of the pattern's own kind on either side ------------------------------------------------------------
+# -- nng: a direct connection, with a socket type for each role --------------------------------------------------------
 
 KINDS = {
     "send": "Pair0",
@@ -286,14 +291,15 @@ KINDS = {
     "echo": "Rep0",
     "request_one": "Req0",
 }
-QUEUE = 8192  # messages, the most that nng allows: Pub0 drops what does not fit, and so does Sub0
+# This is the longest queue that nng allows, in messages. Pub0 and Sub0 drop messages that do not fit.
+QUEUE = 8192
 
 
-class Pynng(Line):
-    """Blocking calls, which are faster than the asynchronous ones.
+class Pynng(Adapter):
+    """Uses pynng's blocking calls, which are faster than its asynchronous calls.
 
-    With many in flight, each answer that comes makes room for the next request: a context of Req0 for each of 1,000
-    tasks takes many times the CPU.
+    Concurrent requests are pipelined on a Pair0 socket, because a Req0 context for each of 1,000 tasks takes many times
+    as much CPU time.
     """
 
     def __init__(self, job: Job) -> None:
@@ -309,7 +315,7 @@ class Pynng(Line):
                 setattr(self._socket, queue, QUEUE)
             except self._pynng.NotSupported:
                 continue  # this kind of socket has no such queue
-        url = {UNIX: "ipc://", TLS: "tls+tcp://localhost:"}[self.job.way] + self.address
+        url = {UNIX: "ipc://", TLS: "tls+tcp://localhost:"}[self.job.transport] + self.address
         if self.job.address:
             self._socket.dial(url, block=True)
         else:
@@ -340,7 +346,7 @@ class Pynng(Line):
         self._start(lambda: self._socket.send(self._socket.recv()))
 
     def _start(self, step: Callable[[], None]) -> None:
-        """Do it again and again on a thread, until the socket is closed."""
+        """Call ``step`` repeatedly in a thread, until the socket is closed."""
 
         def repeat() -> None:
             try:
@@ -370,24 +376,23 @@ class Pynng(Line):
 
 # -- Redis: publish and subscribe through a redis-server, with pipelines -----------------------------------------------
 
-# Redis has no requests: a request is published to one channel, and its answer to another. With many in flight, either
-# side sends what has gathered as one pipeline.
+# Redis has no request-reply pattern, so requests are published to one channel and replies to another. With concurrent
+# requests, each side sends its accumulated messages in one pipeline.
 
 PIPELINE_BYTES = 64 * 1024
 PIPELINE_MESSAGES = 500
 
 
-class Redis(Line):
-    """Blocking calls; who listens has a thread for it."""
+class Redis(Adapter):
+    """Uses redis-py's blocking calls, with a thread for the subscriber."""
 
     async def open(self) -> None:
         redis: Any = library("redis-py", "redis")
-        if self.job.way == UNIX:
+        if self.job.transport == UNIX:
             self._client = redis.Redis(unix_socket_path=self.address)
         else:
             self._client = redis.Redis("127.0.0.1", int(self.address), ssl=True, ssl_ca_certs=self.job.server_key)
         self._heard = self._client.pubsub(ignore_subscribe_messages=True)
-        self._errors = (redis.ConnectionError, ValueError, OSError)
 
     async def close(self) -> None:
         self._client.connection_pool.disconnect()
@@ -414,9 +419,9 @@ class Redis(Line):
         threading.Thread(target=hear, daemon=True).start()
 
     def _subscribe(self, channel: str) -> None:
-        """Returns when the server knows of it."""
+        """Subscribe, and wait for the server's confirmation."""
         self._heard.subscribe(channel)
-        self._heard.get_message(timeout=ASKING_S)
+        self._heard.get_message(timeout=REQUEST_TIMEOUT_S)
 
     async def echo(self) -> None:
         self._subscribe("requests")
@@ -433,7 +438,7 @@ class Redis(Line):
             self._publish("answers", self._waiting(None))
 
     def _waiting(self, timeout_s: float | None) -> list[bytes]:
-        """What has come: waits for the first of them alone."""
+        """Wait for one message, and return it with all others that have already arrived."""
         found: list[bytes] = []
         while message := self._heard.get_message(timeout=0 if found else timeout_s):
             found.append(message["data"])
@@ -443,7 +448,7 @@ class Redis(Line):
         if not self._heard.subscribed:
             self._subscribe("answers")
         self._client.publish("requests", payload)
-        if not self._heard.get_message(timeout=ASKING_S):
+        if not self._heard.get_message(timeout=REQUEST_TIMEOUT_S):
             raise TimeoutError
 
     async def request_all(self, payload: bytes, count: int) -> int:
@@ -452,7 +457,7 @@ class Redis(Line):
         sent = min(count, self.job.in_flight)
         self._publish("requests", [payload] * sent)
         answered = 0
-        while answered < count and (answers := self._waiting(ASKING_S)):
+        while answered < count and (answers := self._waiting(REQUEST_TIMEOUT_S)):
             answered += len(answers)
             more = min(count - sent, len(answers))
             self._publish("requests", [payload] * more)
@@ -463,11 +468,11 @@ class Redis(Line):
 # -- Zenoh: two peers without a router, publish and subscribe, queries -------------------------------------------------
 
 
-class Zenoh(Line):
-    """``Publisher.put`` that waits where it would drop (the default drops), callbacks, ``Querier.get``.
+class Zenoh(Adapter):
+    """Uses ``Publisher.put``, configured to block instead of dropping messages, callbacks, and ``Querier.get``.
 
-    From 3 KiB on, zenoh hands messages over in shared memory by default, past the network and past encryption. So that
-    is on beside a Unix socket, as it is in zmesh, and there alone.
+    By default, Zenoh passes messages of 3 KiB or more through shared memory, which bypasses the network and encryption.
+    Shared memory is therefore enabled only with a Unix socket, as in zmesh.
     """
 
     def __init__(self, job: Job) -> None:
@@ -481,7 +486,8 @@ class Zenoh(Line):
 
     def _config(self) -> dict[str, Any]:
         identity = self.job.server_key
-        endpoint = {UNIX: "unixsock-stream/", TCP: "tcp/127.0.0.1:", TLS: "tls/localhost:"}[self.job.way] + self.address
+        prefixes = {UNIX: "unixsock-stream/", TCP: "tcp/127.0.0.1:", TLS: "tls/localhost:"}
+        endpoint = prefixes[self.job.transport] + self.address
         files = ("root_ca_certificate", "listen_certificate", "listen_private_key")
         return {
             "mode": "peer",
@@ -489,7 +495,7 @@ class Zenoh(Line):
             "listen": {"endpoints": [] if self.job.address else [endpoint]},
             "scouting": {"multicast": {"enabled": False}, "gossip": {"enabled": False}},
             "transport": {
-                "shared_memory": {"enabled": self.job.way == UNIX},
+                "shared_memory": {"enabled": self.job.transport == UNIX},
                 "link": {"tls": dict.fromkeys(files, identity) if identity else {}},
             },
         }
@@ -503,7 +509,7 @@ class Zenoh(Line):
 
     @functools.cached_property
     def _querier(self) -> Any:
-        return self._session.declare_querier("requests", timeout=ASKING_S)
+        return self._session.declare_querier("requests", timeout=REQUEST_TIMEOUT_S)
 
     async def send(self, payload: bytes, count: int) -> None:
         put = self._publisher.put
@@ -519,14 +525,14 @@ class Zenoh(Line):
     async def request(self, payload: bytes) -> None:
         if self.job.in_flight > 1:
             await self._request_beside_others(payload)
-        elif not any(reply.ok for reply in self._querier.get(payload=payload)):  # the quickest where nobody else waits
+        elif not any(reply.ok for reply in self._querier.get(payload=payload)):  # Blocking is fastest here.
             raise TimeoutError
 
     async def _request_beside_others(self, payload: bytes) -> None:
         loop = asyncio.get_running_loop()
         answered = loop.create_future()
 
-        def take(reply: Any) -> None:  # on a thread of zenoh's
+        def take(reply: Any) -> None:  # Zenoh calls this from its own thread.
             loop.call_soon_threadsafe(answered.set_result, bool(reply.ok))
 
         # By default each callback of a query has a thread of its own, which takes five times the CPU.
@@ -535,7 +541,7 @@ class Zenoh(Line):
             raise TimeoutError
 
 
-LINES: dict[str, Callable[[Job], Line]] = {
+ADAPTERS: dict[str, Callable[[Job], Adapter]] = {
     "grpcio": Grpc,
     "grpcio-stream": GrpcStream,
     "nats-py": Nats,
@@ -543,16 +549,18 @@ LINES: dict[str, Callable[[Job], Line]] = {
     "redis-py": Redis,
     "zenoh": Zenoh,
 }
-LOOK_S = 0.02  # between looks at whether all has come
-QUIET_S = 5.0  # no message for this long: the rest is counted as lost
-BETWEEN_WARMUPS_S = 0.05  # long enough for the script to hear that the last ones came
+POLL_S = 0.02
+# After this long without a message, the remaining messages count as lost.
+QUIET_S = 5.0
+# This gives the script time to learn that the previous warm-up messages have arrived.
+BETWEEN_WARMUPS_S = 0.05
 
 
-Side = Callable[[Line, Channel, Job], Coroutine[Any, Any, None]]
+Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Make a role of a coroutine that is given an open line."""
+    """Turn a coroutine function that takes an open adapter into a role."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -562,12 +570,12 @@ def side(main: Side) -> Role:
 
 
 async def _opened(main: Side, channel: Channel, job: Job) -> None:
-    line = LINES[job.pattern](job)
-    await line.open()
+    adapter = ADAPTERS[job.pattern](job)
+    await adapter.open()
     try:
-        await main(line, channel, job)
+        await main(adapter, channel, job)
     finally:
-        await line.close()
+        await adapter.close()
 
 
 class Count:
@@ -582,7 +590,6 @@ class Count:
         self._last_ns = 0
 
     def take(self, size: int) -> None:
-        """One message."""
         if size != self._job.size:
             self._warmed += 1
             if self._warmed == self._job.warmup:
@@ -595,84 +602,84 @@ class Count:
             self._last_ns = time.monotonic_ns()
 
     async def report(self) -> None:
-        """Wait for the last message, and tell the script what came."""
+        """Wait for the last message or for a timeout, and report the count and the times to the script."""
         before, last_ns = -1, time.monotonic_ns()
         while not self._last_ns and (not before or time.monotonic_ns() - last_ns < QUIET_S * 1e9):
             if self._received != before:
                 before, last_ns = self._received, time.monotonic_ns()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         first_ns = self._watch.started_ns
         self._channel.tell(
             received=self._received, first_ns=first_ns, last_ns=self._last_ns or last_ns, **self._watch.values()
         )
 
 
-def announce(line: Line, channel: Channel, job: Job) -> None:
-    """Tell the script where the other side finds this one, or the server."""
-    channel.tell(address=line.address, server_key=job.server_key)
+def announce(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Report the address that the other side should connect to."""
+    channel.tell(address=adapter.address, server_key=job.server_key)
 
 
 @side
-async def receive(line: Line, channel: Channel, job: Job) -> None:
-    """One way: count what comes."""
+async def receive(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Count one-way messages."""
     count = Count(channel, job)
-    await line.listen(count.take)
-    announce(line, channel, job)
+    await adapter.listen(count.take)
+    announce(adapter, channel, job)
     await count.report()
 
 
 @side
-async def subscribe(line: Line, channel: Channel, job: Job) -> None:
-    """Fan-out: the same, of a side that connects."""
+async def subscribe(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Count the messages of a fan-out."""
     count = Count(channel, job)
-    await line.listen(count.take)
+    await adapter.listen(count.take)
     await count.report()
     await channel.wait_async()
 
 
 @side
-async def publish(line: Line, channel: Channel, job: Job) -> None:
-    """Fan-out: the same as one way, of a side that listens."""
-    announce(line, channel, job)
-    await _send(line, channel, job)
+async def publish(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Announce the publisher's address, and send the messages of a fan-out."""
+    announce(adapter, channel, job)
+    await _send(adapter, channel, job)
 
 
 @side
-async def send(line: Line, channel: Channel, job: Job) -> None:
-    """One way: so many messages, as fast as they go."""
-    await _send(line, channel, job)
+async def send(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Send one-way messages as fast as possible."""
+    await _send(adapter, channel, job)
 
 
-async def _send(line: Line, channel: Channel, job: Job) -> None:
+async def _send(adapter: Adapter, channel: Channel, job: Job) -> None:
     go = asyncio.ensure_future(channel.wait_async())
-    while not go.done():  # what is published before the other side is known of is lost
-        await line.send(bytes(job.size - 1), job.warmup)
+    # Repeat the warm-up, because messages that are published before the subscription takes effect are lost.
+    while not go.done():
+        await adapter.send(bytes(job.size - 1), job.warmup)
         await asyncio.wait([go], timeout=BETWEEN_WARMUPS_S)
     watch = Stopwatch()
-    await line.send(bytes(job.size), job.count)
+    await adapter.send(bytes(job.size), job.count)
     await channel.wait_async()
     channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
 
 
 @side
-async def echo(line: Line, channel: Channel, job: Job) -> None:
-    """Answers every request with its payload."""
-    await line.echo()
-    announce(line, channel, job)
+async def echo(adapter: Adapter, channel: Channel, job: Job) -> None:
+    await adapter.echo()
+    announce(adapter, channel, job)
     await channel.wait_async()
 
 
 @side
-async def request_one(line: Line, channel: Channel, job: Job) -> None:
-    """One request at a time."""
-    await _round_trips(line, job.size, job.warmup)
+async def request_one(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Measure the latency of one request at a time."""
+    await _round_trips(adapter, job.size, job.warmup)
     watch = Stopwatch()
-    samples_ns = await _round_trips(line, job.size, job.count)
+    samples_ns = await _round_trips(adapter, job.size, job.count)
     channel.tell(**latency_values(samples_ns), **watch.values())
 
 
-async def _round_trips(line: Line, size: int, count: int) -> list[int]:
-    request, now, payload = line.request, time.monotonic_ns, bytes(size)
+async def _round_trips(adapter: Adapter, size: int, count: int) -> list[int]:
+    request, now, payload = adapter.request, time.monotonic_ns, bytes(size)
     samples_ns = []
     for _ in range(count):
         started = now()
@@ -682,11 +689,11 @@ async def _round_trips(line: Line, size: int, count: int) -> list[int]:
 
 
 @side
-async def request_many(line: Line, channel: Channel, job: Job) -> None:
-    """``in_flight`` requests open at a time."""
-    await line.request_all(bytes(job.size), job.warmup)
+async def request_many(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Measure the throughput with ``job.in_flight`` concurrent requests."""
+    await adapter.request_all(bytes(job.size), job.warmup)
     watch = Stopwatch()
-    answered = await line.request_all(bytes(job.size), job.count)
+    answered = await adapter.request_all(bytes(job.size), job.count)
     elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
 

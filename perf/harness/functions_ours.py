@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 import zmesh
-from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_a_second, tell_rates
+from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, report_rates
 from harness.mesh import announce, config_of, side, timed
 from harness.runner import START_S, Channel, Job, Role
 
-# -- beside other systems ----------------------------------------------------------------------------------------------
+# -- the comparison with other systems ---------------------------------------------------------------------------------
 
 
 async def shorten(text: str, max_chars: int = 50) -> Summary:
@@ -30,7 +30,7 @@ def shorten_plainly(text: str, max_chars: int = 50) -> Summary:
 
 @side
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The function, in the job's form."""
+    """Serve the ``async def`` or the plain ``def``, as ``job.pattern`` selects."""
     await network.serve(shorten if job.pattern == ASYNC else shorten_plainly, name="shorten")
     announce(network, channel)
     await channel.until_ended()
@@ -38,20 +38,20 @@ async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 @side
 async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """By name, without options."""
+    """Call the function by name, without options, and report the rates."""
     await network.registry.wait_for_capability("shorten", timeout_s=START_S)
     remote = network.remote(shorten)
-    await calls_a_second([remote], 1, 0)
-    async with timed(network, job.way):
-        await tell_rates([remote], channel, job)
-    channel.tell(way=job.way)
+    await calls_per_second([remote], 1, 0)
+    async with timed(network, job.transport):
+        await report_rates([remote], channel, job)
+    channel.tell(transport=job.transport)
 
 
-# -- beside bytes ------------------------------------------------------------------------------------------------------
+# -- the overhead over untyped requests --------------------------------------------------------------------------------
 
 ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving side
-AGENTS = 4  # that serve one name
-BURSTS = 5  # of each kind of call in one run
+AGENTS = 4  # agents that serve the same function name
+BURSTS = 5  # bursts per kind of call and run
 ONE, MANY, LARGE = "cost/1", "cost/500", "cost/1MiB"
 BY_ID, BY_NAME_TO_FOUR, WITH_ARRAY = "async def by id", "async def by name to 4 agents", "an array by id"
 BY_NAME, WITH_CLASS, PLAINLY = "async def by name to 1 agent", "a dataclass each way, by name", "plain def by name"
@@ -62,11 +62,12 @@ READ_ONLY = "read-only method of an actor"
 
 
 class Cost(NamedTuple):
-    """A case of processor time."""
+    """The parameters of a case that measures CPU time."""
 
     in_flight: int
-    calls: int  # in a burst
-    kinds: tuple[str, ...]  # all are divided by the first, which so shows the noise
+    calls: int  # calls per burst
+    # The first kind is the baseline. It is also compared with itself, which shows the noise.
+    kinds: tuple[str, ...]
 
 
 COSTS = {
@@ -84,11 +85,12 @@ class Query:
     max_chars: int
 
 
-async def echo(text: str, max_chars: int = 50) -> str:  # it does no more than the handler of bytes
+# These functions do no more work than the untyped handlers that they are compared with.
+async def echo(text: str, max_chars: int = 50) -> str:
     return text
 
 
-def echo_plainly(text: str, max_chars: int = 50) -> str:  # the same
+def echo_plainly(text: str, max_chars: int = 50) -> str:
     return text
 
 
@@ -111,13 +113,13 @@ class Note:
 
     @zmesh.function(read_only=True)
     async def read(self, text: str, max_chars: int = 50) -> str:
-        """The arguments and the result are those of ``echo``."""
+        """Take the same arguments as ``echo``, so that both calls have the same encoding cost."""
         return self.text
 
 
 @side
 async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Functions and handlers that answer at once, and an agent that tells the processor time of this side."""
+    """Serve trivial functions and handlers, and an agent that reports this process's CPU time."""
 
     async def echo_bytes(message: zmesh.AgentMessage) -> bytes:
         return message.payload
@@ -158,7 +160,7 @@ def _in_tasks(one_call: Callable[[], Awaitable[object]]) -> Burst:
 def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.BlockingClient, job: Job) -> dict[str, Burst]:
     payload, pixels = zmesh.pack({"text": TEXT, "max_chars": MAX_CHARS}), np.ones((1024, 1024), np.uint8)
     by_id, by_name, query = network.remote(echo, to=TYPED), network.remote(echo), Query(TEXT, MAX_CHARS)
-    several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))  # the default
+    several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))  # default choice
     plain, with_class = network.remote(echo_plainly), network.remote(echo_query)
     with_array, blocking = network.remote(size, to=ARRAY), mesh.remote(echo)
     read = network.remote(Note.read, key="note")
@@ -196,7 +198,7 @@ def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.Blockin
 
 @side
 async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Tell the figures of each kind of call in the case ``job.pattern``. The blocking client joins at its first one."""
+    """Report the cost of each kind of call in the case ``job.pattern``. The blocking client joins on its first call."""
     agent = await network.register_agent()
     await network.registry.wait_for_agent(METER, timeout_s=START_S)
 
@@ -222,7 +224,7 @@ async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) ->
 
 # -- a fast and a slow worker ------------------------------------------------------------------------------------------
 
-WORK_S = (0.1, 0.4)  # of one call, by the worker's number
+WORK_S = (0.1, 0.4)  # seconds per call on each worker
 
 
 @side
@@ -240,7 +242,7 @@ async def work(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The time of one ``map``, which is this node's first call."""
+    """Time one ``map``, from a node that has made no calls before."""
     for number in range(len(WORK_S)):
         await network.registry.wait_for_agent(1 + number, timeout_s=START_S)
 

@@ -1,7 +1,7 @@
-"""The function that ``perf/functions.py`` compares, its load, and its sides in FastAPI, NATS and gRPC.
+"""The workload of ``perf/functions.py``, and its servers and clients for FastAPI, NATS and gRPC.
 
-Everywhere, one process serves ``shorten(text: str, max_chars: int) -> Summary``, and one calls it over TLS. The server
-checks the types of the arguments, and the caller those of the result. Each call has a deadline.
+In each system, one process serves ``shorten(text: str, max_chars: int) -> Summary``, and another calls it over TLS. The
+server validates the arguments, and the caller validates the result. Each call has a deadline.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from typing import Any
 
 import msgspec
 
-from harness.compare_rivals import ASKING_S, library, trusting
+from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, library
 from harness.runner import Channel, Job, Role, run_on_loop
 from harness.servers import SERVERS, free_port
 
 ASYNC, PLAIN = "async-def", "plain-def"  # the forms of the function, in ``job.pattern``
 IN_FLIGHT = (1, 100)
-THREADS = 32  # for a plain function, as in zmesh. FastAPI has 40
+# gRPC gets as many threads for a plain function as zmesh has. FastAPI keeps its default of 40.
+THREADS = 32
 TEXT, MAX_CHARS = "the sea is wide, and deep, and full of fish", 16
 POLL_S = 0.01
 
@@ -36,17 +37,17 @@ Call = Callable[[str, int], Awaitable[Any]]  # returns an object with the fields
 
 
 class Summary(msgspec.Struct):
-    """The result. FastAPI and gRPC have it in their own kinds of class."""
+    """The function's result. FastAPI and gRPC use equivalent pydantic and protobuf classes."""
 
     text: str
     is_cut: bool
 
 
-# -- the load, for zmesh too -------------------------------------------------------------------------------------------
+# -- the workload of all systems, including zmesh ----------------------------------------------------------------------
 
 
-async def calls_a_second(calls: list[Call], in_flight: int, milliseconds: int) -> float:
-    """Keep so many calls open for so long. The tasks take turns at ``calls``, and check every result."""
+async def calls_per_second(calls: list[Call], in_flight: int, milliseconds: int) -> float:
+    """Call from ``in_flight`` tasks for the given time, and return the rate. Each task uses one of ``calls``."""
     began = time.monotonic()
     until, start = began + milliseconds / 1000, TEXT[:MAX_CHARS]
 
@@ -63,18 +64,18 @@ async def calls_a_second(calls: list[Call], in_flight: int, milliseconds: int) -
     return sum(counts) / (time.monotonic() - began)
 
 
-async def tell_rates(calls: list[Call], channel: Channel, job: Job) -> None:
-    """One figure for each of ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
+async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
+    """Report the rate at each concurrency in ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
     for in_flight in IN_FLIGHT:
-        await calls_a_second(calls, in_flight, job.warmup)  # every task makes a call, so every connection is open
-        channel.tell(requests_per_second=await calls_a_second(calls, in_flight, job.count))
+        await calls_per_second(calls, in_flight, job.warmup)  # every task makes a call, so every connection is open
+        channel.tell(requests_per_second=await calls_per_second(calls, in_flight, job.count))
 
 
 # -- FastAPI on uvicorn with httptools, called by httpx ----------------------------------------------------------------
 
 
 def _web(module: str) -> Any:
-    """These packages were resolved together, so they go before those of the project, such as its pydantic."""
+    """Import from FastAPI's download directory, whose matching versions take precedence over the project's."""
     if (directory := str(SERVERS / "fastapi")) not in sys.path:
         sys.path.insert(0, directory)
     return importlib.import_module(module)
@@ -87,7 +88,7 @@ def _models() -> tuple[Any, Any]:
 
 @asynccontextmanager
 async def fastapi_server(job: Job) -> AsyncIterator[str]:
-    """No access log and no optional headers. With a declared result, FastAPI lets pydantic write the JSON."""
+    """Run FastAPI without an access log or optional headers. A declared result type lets pydantic write the JSON."""
     uvicorn, app = _web("uvicorn"), _web("fastapi").FastAPI()
     arguments_model, summary_model = _models()
 
@@ -116,8 +117,8 @@ async def fastapi_server(job: Job) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
-    """Each task has a client with one open connection: a shared pool looks at all its connections for every call."""
-    httpx, trust, url = _web("httpx"), trusting(job.server_key), f"https://127.0.0.1:{job.address}/shorten"
+    """Yield one client per task, because a shared httpx pool scans all its connections on every call."""
+    httpx, trust, url = _web("httpx"), client_tls_context(job.server_key), f"https://127.0.0.1:{job.address}/shorten"
     read = _models()[1].model_validate_json
 
     async def call(client: Any, text: str, max_chars: int) -> Any:
@@ -125,35 +126,34 @@ async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
         return read(response.raise_for_status().content)
 
     limits = httpx.Limits(keepalive_expiry=None)
-    made = partial(httpx.AsyncClient, verify=trust, timeout=ASKING_S, limits=limits, trust_env=False)
+    made = partial(httpx.AsyncClient, verify=trust, timeout=REQUEST_TIMEOUT_S, limits=limits, trust_env=False)
     async with AsyncExitStack() as stack:
         yield [partial(call, await stack.enter_async_context(made())) for _ in range(max(IN_FLIGHT))]
 
 
 # -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
 
-# NATS carries bytes, so it gets the fastest typed encoding that we know, which is zmesh's own: msgspec's MessagePack.
-# A service awaits one call before it begins the next, which saves it a task for each. It has no form with threads.
+# NATS carries bytes, so it gets the same fast typed encoding as zmesh: msgspec's MessagePack. A service handles one
+# call at a time, so it needs no task per call. It cannot run functions in threads.
 
 
 class Arguments(msgspec.Struct):
-    """What a caller sends."""
-
     text: str
     max_chars: int = 50
 
 
 @asynccontextmanager
 async def _nats_connection(job: Job) -> AsyncIterator[Any]:
-    logging.getLogger("asyncio").setLevel(logging.ERROR)  # each closed TLS connection is a warning of uvloop's
-    client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", tls=trusting(job.server_key))
+    # Otherwise, uvloop logs a warning for every closed TLS connection.
+    logging.getLogger("asyncio").setLevel(logging.ERROR)
+    tls = client_tls_context(job.server_key)
+    client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", tls=tls)
     yield client
     await client.close()
 
 
 @asynccontextmanager
 async def nats_server(job: Job) -> AsyncIterator[str]:
-    """One service with one endpoint."""
     read, write = msgspec.msgpack.Decoder(Arguments).decode, msgspec.msgpack.Encoder().encode
 
     async def shorten(request: Any) -> None:
@@ -163,7 +163,8 @@ async def nats_server(job: Job) -> AsyncIterator[str]:
     async with _nats_connection(job) as client:
         service = await library("nats-py", "nats.micro").add_service(client, name="texts", version="1.0.0")
         await service.add_endpoint(name="shorten", handler=shorten)
-        await client.flush()  # the server knows of it now
+        # Wait until the server has registered the endpoint.
+        await client.flush()
         yield job.address
 
 
@@ -174,7 +175,8 @@ async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
     async with _nats_connection(job) as client:
 
         async def call(text: str, max_chars: int) -> Summary:
-            return read((await client.request("shorten", write(Arguments(text, max_chars)), timeout=ASKING_S)).data)
+            reply = await client.request("shorten", write(Arguments(text, max_chars)), timeout=REQUEST_TIMEOUT_S)
+            return read(reply.data)
 
         yield [call]
 
@@ -183,12 +185,13 @@ async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
 
 
 def _grpc() -> Any:
-    os.environ["GRPC_VERBOSITY"] = "ERROR"  # each closed connection is news to it
+    # Otherwise, gRPC logs every closed connection.
+    os.environ["GRPC_VERBOSITY"] = "ERROR"
     return library("grpcio", "grpc")
 
 
 def _messages() -> tuple[Any, Any]:
-    """The classes that protoc's code would make from the same descriptors, so no compiler is needed."""
+    """Build the protobuf classes from descriptors, as generated code does, so that protoc is not needed."""
     descriptors = library("protobuf", "google.protobuf.descriptor_pb2")
     file = descriptors.FileDescriptorProto(name="texts.proto", syntax="proto3")
     types = {
@@ -205,7 +208,7 @@ def _messages() -> tuple[Any, Any]:
 
 @asynccontextmanager
 async def grpc_server(job: Job) -> AsyncIterator[str]:
-    """``grpc.aio.server`` for the ``async def``, and ``grpc.server`` with its pool of threads for the plain one."""
+    """Run ``grpc.aio.server`` for the ``async def``, or ``grpc.server`` with a thread pool for the plain ``def``."""
     grpc, identity, is_async = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes), job.pattern == ASYNC
     arguments_class, summary_class = _messages()
 
@@ -220,7 +223,8 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
     )
     server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(THREADS))
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Texts", {"Shorten": handler}),))
-    server.add_registered_method_handlers("Texts", {"Shorten": handler})  # both, as generated code does
+    # Generated code also registers each handler in both ways.
+    server.add_registered_method_handlers("Texts", {"Shorten": handler})
     address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
     if is_async:
         await server.start()
@@ -242,7 +246,7 @@ async def grpc_client(job: Job) -> AsyncIterator[list[Call]]:
         stub = channel.unary_unary(
             "/Texts/Shorten", arguments_class.SerializeToString, summary_class.FromString, _registered_method=True
         )
-        yield [lambda text, max_chars: stub(arguments_class(text=text, max_chars=max_chars), timeout=ASKING_S)]
+        yield [lambda text, max_chars: stub(arguments_class(text=text, max_chars=max_chars), timeout=REQUEST_TIMEOUT_S)]
 
 
 # -- the sides ---------------------------------------------------------------------------------------------------------
@@ -260,7 +264,7 @@ def _serve(server: Callable[[Job], AbstractAsyncContextManager[str]], channel: C
 def _call(client: Callable[[Job], AbstractAsyncContextManager[list[Call]]], channel: Channel, job: Job) -> None:
     async def main() -> None:
         async with client(job) as calls:
-            await tell_rates(calls, channel, job)
+            await report_rates(calls, channel, job)
 
     run_on_loop(job.loop, main())
 

@@ -212,7 +212,7 @@ def measure_queue_memory(loop: str, scale: float) -> Measured:
 
 
 def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
-    """Return the longest pause after the kill. The first job is no measure, because it may have been offered before."""
+    """Return the longest pause after the kill, since the very next job may have been dispatched before it."""
     with _measurement() as stack:
         dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))
         ended = len(end_times())

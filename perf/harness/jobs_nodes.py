@@ -15,7 +15,7 @@ class Nodes:
 
     def __init__(self, stack: ExitStack, loop: str, voters: int, others: int, transport: str = UNIX) -> None:
         home = stack.enter_context(TemporaryDirectory(prefix="zmesh-"))
-        self.job = Job("zmesh.node", 0, 0, 0, loop=loop, home=home, way=transport)
+        self.job = Job("zmesh.node", 0, 0, 0, loop=loop, home=home, transport=transport)
         self.all: list[Process] = []
         self._stack = stack
         for number in range(voters + others):
@@ -34,6 +34,6 @@ class Nodes:
 
 
 def order(node: Process, words: str) -> dict[str, Any]:
-    """Call a method of ``jobs_ours.Orders`` in the node's process, and return its result."""
+    """Call a method of ``jobs_ours.Commands`` in the node's process, and return its result."""
     node.tell(words)
     return node.ask(5 * RUN_S)

@@ -1,4 +1,4 @@
-"""The sides of zmesh in ``perf/jobs.py``. All but the spawner are nodes that carry out orders."""
+"""The zmesh processes of ``perf/jobs.py``: a blocking client, and nodes that execute the script's commands."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from harness.mesh import config_of
 from harness.runner import Channel, Job, Role, latency_values, run_on_loop
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 
-AT_ONCE = 50  # jobs with steps
-SPAWNS = 200  # in flight
-LOOK_S = 0.05
+AT_ONCE = 50  # concurrent jobs in the step cases
+SPAWNS = 200  # concurrent spawn calls
+POLL_S = 0.05
 TOKENS_PER_SECOND = 50
 began_ns = zmesh.function(durable=True)(jobs_rivals.began_ns)
 
@@ -55,7 +55,7 @@ async def waits(context: zmesh.Context) -> int:
 
 @zmesh.function(durable=True)
 async def victim(context: zmesh.Context) -> int:
-    """Returns when it has passed its step for the second time."""
+    """Hang on the first worker, and return the time at which another worker has resumed the job."""
     if await context.step(os.getpid) == os.getpid():
         context.progress(text="waiting")
         await asyncio.Event().wait()
@@ -92,8 +92,8 @@ one_slot = define_task("one_slot", concurrency=1)
 rate_limited = define_task("rate_limited", rate_limit=f"{SLOW_RATE}/second")
 
 
-class Orders:
-    """Each method is an order, and returns the answer."""
+class Commands:
+    """The commands that the script can send to a node. Each method takes strings, and returns its reply."""
 
     def __init__(self, network: zmesh.AgentNetwork) -> None:
         self._network = network
@@ -110,12 +110,12 @@ class Orders:
 
     async def voters(self, count: str) -> dict[str, str]:
         await self._network.state.strong("perf").put(b"")
-        while len((status := await self._network.state.strong_status()).voters) != int(count):  # noqa: ASYNC110  # it has no event
-            await asyncio.sleep(LOOK_S)
+        while len((status := await self._network.state.strong_status()).voters) != int(count):  # noqa: ASYNC110  # no event to await
+            await asyncio.sleep(POLL_S)
         return {"leader": status.leader}
 
     async def usage(self) -> dict[str, float]:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])  # noqa: ASYNC240  # it is no disk
+        pages = int(Path("/proc/self/statm").read_text().split()[1])  # noqa: ASYNC240  # /proc does not block.
         return {
             "cpu_us": time.process_time() * 1e6,
             "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
@@ -170,8 +170,8 @@ class Orders:
                 return
 
     async def has_workers(self, count: str) -> None:
-        while sum(each.workers for each in await self._network.jobs.counts()) < int(count):  # noqa: ASYNC110  # as above
-            await asyncio.sleep(LOOK_S)
+        while sum(each.workers for each in await self._network.jobs.counts()) < int(count):  # noqa: ASYNC110  # no event to await
+            await asyncio.sleep(POLL_S)
 
     async def end_victim(self) -> dict[str, float]:
         assert self._victim is not None
@@ -194,7 +194,7 @@ class Orders:
         return {"lost": sum(not is_held() for is_held in self._held)}
 
     async def ask(self, count: str) -> None:
-        """Spawn jobs, and wait until each asks."""
+        """Spawn jobs, and return when all of them are waiting for input."""
 
         async def one(_: int) -> None:
             async for status in (await self._network.remote(waits).spawn()).watch():
@@ -212,14 +212,15 @@ class Orders:
         self._last = (await _many(remote.spawn, int(count)))[-1]
 
     async def queue_keyed(self, keys: str) -> None:
-        """Two jobs for each key, so that one waits for the other."""
+        """Queue two jobs per concurrency key, so that the second has to wait for the first."""
         remote = self._network.remote(keyed)
         self._last = (await _many(lambda number: remote.spawn(number // 2), 2 * int(keys)))[-1]
 
     async def drain(self) -> None:
-        """One worker takes jobs in their order, so the last ends last."""
-        while not (await self._last.status()).has_ended:  # noqa: ASYNC110  # a watch would hear of every job
-            await asyncio.sleep(LOOK_S)
+        """Wait for the last queued job. A single worker takes jobs in order, so the queue is then empty."""
+        # This polls, because a watch would be notified about every job.
+        while not (await self._last.status()).has_ended:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
 
 
 async def _many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
@@ -227,28 +228,28 @@ async def _many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
 
     async def keep_calling() -> None:
         for number in numbers:
-            results.append(await call(number))  # in the order of their ends
+            results.append(await call(number))  # in order of completion
 
     await asyncio.gather(*(keep_calling() for _ in range(SPAWNS)))
     return results
 
 
-async def _obey(channel: Channel, job: Job) -> None:
+async def _execute_commands(channel: Channel, job: Job) -> None:
     config = config_of(job, f"side-{job.number}").with_changes(voter=job.pattern == "voter")
     async with zmesh.AgentNetwork(config) as network:
-        orders = Orders(network)
+        commands = Commands(network)
         channel.tell(address=network.info().addresses[0])
-        while words := (await channel.order_async()).split():
-            channel.tell(**await getattr(orders, words[0])(*words[1:]) or {})
+        while words := (await channel.next_command()).split():
+            channel.tell(**await getattr(commands, words[0])(*words[1:]) or {})
 
 
 def _spawn(channel: Channel, job: Job) -> None:
     with zmesh.connect(config_of(job, "spawner")) as mesh:
         remote = mesh.remote(began_ns)
-        jobs_rivals.tell_figures(lambda: remote.spawn().result, channel, job)
+        jobs_rivals.report_rate_and_latency(lambda: remote.spawn().result, channel, job)
 
 
 ROLES: dict[str, Role] = {
-    "zmesh.node": lambda channel, job: run_on_loop(job.loop, _obey(channel, job)),
+    "zmesh.node": lambda channel, job: run_on_loop(job.loop, _execute_commands(channel, job)),
     "zmesh.spawn": _spawn,
 }

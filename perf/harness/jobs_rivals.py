@@ -1,7 +1,7 @@
-"""The load that ``perf/jobs.py`` compares, and its sides in DBOS and Celery.
+"""The workload of ``perf/jobs.py``, and its workers and clients for DBOS and Celery.
 
-Everywhere there is a server that syncs each commit, one worker, and a spawner that uses the blocking calls. They talk
-over Unix sockets. A job is stored before ``spawn`` returns, is run again if its worker dies, and has a stored result.
+Each system has a server that fsyncs every commit, one worker and a blocking client, connected by Unix sockets. A job is
+stored before ``spawn`` returns, runs again if its worker dies, and has a stored result.
 """
 
 from __future__ import annotations
@@ -26,18 +26,20 @@ from harness.rivals import RIVALS, RivalMissing
 from harness.runner import START_S, Channel, Job, Role, latency_values
 from harness.servers import SERVERS
 
-THREADS = 16  # of the spawner
-POLL_S = 0.005  # of DBOS's queue and results. Its default is 1 s
-Spawn = Callable[[], Callable[[], int]]  # starts a job, and returns what waits for its result
+THREADS = 16  # client threads that submit jobs
+# DBOS polls its queue at this interval, instead of its default of 1 s.
+POLL_S = 0.005
+# A spawn function submits a job, and returns a function that waits for the result.
+Spawn = Callable[[], Callable[[], int]]
 
 
 def began_ns() -> int:
-    """The job."""
+    """Return the current time. Every system runs this function as its job."""
     return time.monotonic_ns()
 
 
-def tell_figures(spawn: Spawn, channel: Channel, job: Job) -> None:
-    """First the rate of ``job.count`` jobs, then the start of ``job.warmup`` single ones."""
+def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
+    """Report the throughput of ``job.count`` jobs, and then the start latency of ``job.warmup`` single jobs."""
 
     def many(count: int) -> None:
         for result in [spawn() for _ in range(count)]:
@@ -51,7 +53,8 @@ def tell_figures(spawn: Spawn, channel: Channel, job: Job) -> None:
         channel.tell(jobs_per_second=each * THREADS / (time.monotonic() - began))
     stored, started = [], []
     for number in range(job.warmup):
-        time.sleep(POLL_S * (1 + number % 7 / 7))  # at any moment of a rival's polling
+        # Vary the pause, so that jobs arrive at different phases of DBOS's polling cycle.
+        time.sleep(POLL_S * (1 + number % 7 / 7))
         asked_ns = time.monotonic_ns()
         result = spawn()
         stored.append(time.monotonic_ns() - asked_ns)
@@ -60,7 +63,7 @@ def tell_figures(spawn: Spawn, channel: Channel, job: Job) -> None:
 
 
 def _module(name: str) -> Any:
-    """These packages were resolved together, so they go before those of the project."""
+    """Import a system from its download directory, whose matching versions take precedence over the project's."""
     sys.path.insert(0, str(SERVERS / name))
     return importlib.import_module(name)
 
@@ -83,7 +86,7 @@ def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iter
 
 
 def postgres_programs() -> Path:
-    """Raises ``RivalMissing``."""
+    """Return the directory of PostgreSQL's programs. Raises ``RivalMissing``."""
     found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)
     if found is None:
         raise RivalMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
@@ -92,7 +95,10 @@ def postgres_programs() -> Path:
 
 @contextlib.contextmanager
 def postgres(home: Path) -> Iterator[str]:
-    """With its defaults, which sync each commit, and more memory. It refuses to run as root."""
+    """Run PostgreSQL, and yield its URL.
+
+    It has more memory than by default, and fsyncs every commit. It refuses to run as root, so root runs it as nobody.
+    """
     programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
     if user is not None:
         shutil.chown(home, user)
@@ -120,9 +126,10 @@ def dbos_spawn(channel: Channel, job: Job) -> None:
 
     def spawn() -> Callable[[], int]:
         handle = client.enqueue({"queue_name": "jobs", "workflow_name": "began_ns"})
-        return lambda: handle.get_result(polling_interval_sec=10 * POLL_S)  # more often would slow its worker down
+        # Polling for results more often would slow down the worker.
+        return lambda: handle.get_result(polling_interval_sec=10 * POLL_S)
 
-    tell_figures(spawn, channel, job)
+    report_rate_and_latency(spawn, channel, job)
     client.destroy()
 
 
@@ -141,7 +148,7 @@ def redis(home: Path, port: int = 0) -> Iterator[str]:
 
 
 def _celery(job: Job) -> tuple[Any, Any]:
-    """A large prefetch is what its pages advise for short tasks."""
+    """Return the Celery app and its task. Celery's documentation recommends a large prefetch for short tasks."""
     url = f"redis+socket://{job.address}"
     app = _module("celery").Celery(broker=url, backend=url)
     app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128, broker_pool_limit=THREADS)
@@ -150,7 +157,7 @@ def _celery(job: Job) -> tuple[Any, Any]:
 
 
 def celery_work(channel: Channel, job: Job) -> None:
-    """``job.pattern`` is the pool. The script ends it with SIGTERM."""
+    """Run a Celery worker with the pool that ``job.pattern`` names, until the script sends SIGTERM."""
     app, _ = _celery(job)
     channel.tell(address=job.address)
     _run_celery_worker(app, "--pool", job.pattern)
@@ -159,17 +166,18 @@ def celery_work(channel: Channel, job: Job) -> None:
 def _run_celery_worker(app: Any, *options: str) -> None:
     lean = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel", "ERROR"]
     os.environ["C_FORCE_ROOT"] = "1"
-    sys.stdout = sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115  # for its banner, until the process ends
+    # Hide Celery's banner. The file stays open until the process exits.
+    sys.stdout = sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115
     app.worker_main(["--quiet", "worker", *options, *lean])
 
 
 def celery_spawn(channel: Channel, job: Job) -> None:
     _, task = _celery(job)
-    tell_figures(lambda: task.delay().get, channel, job)
+    report_rate_and_latency(lambda: task.delay().get, channel, job)
 
 
 def _celery_for_loads(job: Job) -> Any:
-    """Define the functions of ``jobs_loads``. Celery's rate limit is per worker, and ``job.count`` is their number."""
+    """Define the tasks of ``jobs_loads``. Celery limits rates per worker, so ``job.count`` workers share the rate."""
     app = _module("celery").Celery(broker=job.address, backend=job.address)
     app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
 

@@ -1,8 +1,8 @@
-"""The zmesh sides, through the public API alone and with its defaults: what a user of the library would write.
+"""The zmesh roles of the messaging benchmarks, written with the public API and its defaults.
 
-Both sides of a run share one directory of keys, so the second is of the first one's mesh without being invited.
-``job.way`` says how they talk. A node takes whichever way works at the moment, so what is measured stands in a block of
-``timed``, which waits for the job's way and fails the run if its bytes took another.
+Both sides share a home directory, so they belong to the same mesh without an invitation. A node uses whichever
+transport currently works. Each measurement therefore runs inside ``timed``, which waits for ``job.transport``, and
+fails the run if the traffic used another transport.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ from harness.runner import (
     run_on_loop,
 )
 
-LISTENING = 1  # the agent id of the side that listens for the other's connection
-CONNECTING = 2  # and of the one that connects; subscribers count on from here
+# These are the agent ids of the listening side and the connecting side. Subscribers count up from ``CONNECTING``.
+LISTENING = 1
+CONNECTING = 2
 DEADLINE_S = 10.0
 # A node imports these modules when it starts.
 NODE_MODULES = (
@@ -54,7 +55,7 @@ Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Make a role of a coroutine that is given a joined network."""
+    """Turn a coroutine function that takes a joined network into a role."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -64,7 +65,7 @@ def side(main: Side) -> Role:
 
 
 def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
-    """The defaults, on loopback, without the ways that a node would prefer to the job's."""
+    """Return default settings on loopback, but disable the transports that a node would prefer to the job's."""
     return zmesh.NetworkConfig(
         mesh="perf",
         node_id=node_id,
@@ -72,8 +73,8 @@ def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
         listen=job.listen,
         mdns=False,
         bootstrap=(job.address,) if job.address else (),
-        unix_sockets=job.way == UNIX,
-        tls=job.way != CURVE,
+        unix_sockets=job.transport == UNIX,
+        tls=job.transport != CURVE,
     )
 
 
@@ -82,68 +83,74 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
         await main(network, channel, job)
 
 
-# -- which way the bytes take ------------------------------------------------------------------------------------------
+# -- checking the transport --------------------------------------------------------------------------------------------
 
-# The kernel counts the bytes of each TCP connection, so the check costs a run nothing. What the node counts beyond
-# that went over Unix sockets, or over connections that are closed by now.
+# The kernel counts the bytes of each TCP connection, so the check adds nothing to the measured time. Any further bytes
+# that the node counted used Unix sockets, or connections that have since closed.
 
-DATA_PORT, PUBLISH_PORT = 2, 3  # after the first port of a node; the two before them are the control plane's
+# These are offsets from a node's first port. The control plane uses the offsets 0 and 1.
+DATA_PORT, PUBLISH_PORT = 2, 3
 TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sent of Linux's ``struct tcp_info``
-STRAY_SHARE, STRAY_BYTES = 0.01, 4096  # may take another way: subscriptions and pings are no part of the work
+# This much traffic may use another transport, to allow for subscriptions and pings.
+STRAY_SHARE, STRAY_BYTES = 0.01, 4096
 POLL_S = 0.01
 
 
-class WrongWay(Exception):
-    """The bytes of a run do not take the way that its figure would be labelled with."""
+class WrongTransport(Exception):
+    """A run's traffic did not use the transport that its result would be labelled with."""
 
 
 class TcpConnection(NamedTuple):
     """A TCP connection of the data plane."""
 
-    way: str
+    transport: str
     is_subscription: bool
     carried_bytes: int  # in both directions
 
 
 @asynccontextmanager
-async def timed(network: zmesh.AgentNetwork, way: str, patience_s: float = START_S) -> AsyncIterator[Stopwatch]:
-    """Start a stopwatch when ``way`` stands, and check afterwards that the block's bytes took it. Raises ``WrongWay``.
+async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = START_S) -> AsyncIterator[Stopwatch]:
+    """Wait until ``transport`` is in use, yield a stopwatch, and then check that the block's traffic used it.
 
-    Enter it after a warm-up that was answered or acknowledged: a node connects only when it has something to send.
+    Enter this after an acknowledged warm-up, because a node connects only when it has something to send. Raises
+    ``WrongTransport``.
     """
-    await _until_way_stands(network, way, patience_s)
+    await _wait_for_transport(network, transport, timeout_s)
     before, connections = network.statistics(), _tcp_connections(network)
     yield Stopwatch()
     after = network.statistics()
     if after.frames_resent > before.frames_resent:
-        raise WrongWay(f"a connection broke during a run over {way}")
+        raise WrongTransport(f"a connection broke during a run over {transport}")
     carried = Counter[str]()
     for ports, each in _tcp_connections(network).items():
-        carried[each.way] += each.carried_bytes - (connections[ports].carried_bytes if ports in connections else 0)
+        earlier_bytes = connections[ports].carried_bytes if ports in connections else 0
+        carried[each.transport] += each.carried_bytes - earlier_bytes
     counted = after.bytes_sent + after.bytes_received - before.bytes_sent - before.bytes_received
-    carried[UNIX if way == UNIX else "Unix sockets, or connections that have ended"] = max(0, counted - carried.total())
-    if carried.total() - carried[way] > STRAY_BYTES + STRAY_SHARE * carried.total():
+    remainder = UNIX if transport == UNIX else "Unix sockets, or connections that have ended"
+    carried[remainder] = max(0, counted - carried.total())
+    if carried.total() - carried[transport] > STRAY_BYTES + STRAY_SHARE * carried.total():
         shares = ", ".join(f"{size / carried.total():.0%} over {name}" for name, size in (+carried).most_common())
-        raise WrongWay(f"the bytes of a run over {way} went {shares}")
+        raise WrongTransport(f"the bytes of a run over {transport} went {shares}")
 
 
-async def _until_way_stands(network: zmesh.AgentNetwork, way: str, patience_s: float) -> None:
-    """Nodes begin over ZeroMQ while the other makes its certificate for TLS, or is slow to answer at its Unix socket.
+async def _wait_for_transport(network: zmesh.AgentNetwork, transport: str, timeout_s: float) -> None:
+    """Wait until the nodes have closed their initial ZeroMQ connections, unless the transport is CURVE.
 
-    They close that connection when they have left it. Subscriptions have no way over TLS.
+    Nodes use ZeroMQ until the peer's TLS certificate or Unix socket is ready. Subscriptions never move to TLS.
     """
-    deadline = time.monotonic() + patience_s
-    while way != CURVE and any(
-        each.way == CURVE and not (each.is_subscription and way == TLS) for each in _tcp_connections(network).values()
+    deadline = time.monotonic() + timeout_s
+    while transport != CURVE and any(
+        each.transport == CURVE and not (each.is_subscription and transport == TLS)
+        for each in _tcp_connections(network).values()
     ):
         if time.monotonic() > deadline:
-            raise WrongWay(f"after {patience_s:g} s the nodes still talk over ZeroMQ, and not over {way}")
+            raise WrongTransport(f"after {timeout_s:g} s the nodes still talk over ZeroMQ, and not over {transport}")
         await asyncio.sleep(POLL_S)
 
 
 def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpConnection]:
-    """Those of this process, by the ports of both ends."""
-    # A private name, imported late: ``cliffs.py --against`` loads this module with checkouts that have it elsewhere.
+    """Return this process's data connections, keyed by their local and remote port."""
+    # The import is late because ``cliffs.py --against`` uses other checkouts, where this module may not exist.
     from zmesh.base.process.forks import direct_descriptors
 
     first_ports = [node.port for node in network.registry.nodes()]
@@ -159,7 +166,8 @@ def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpCo
 
 def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
     for path in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):  # it is closed by now, not of TCP, or not connected
+        # Skip sockets that have closed, are not TCP, or are not connected.
+        with suppress(OSError):
             if os.readlink(path).startswith("socket:"):
                 with socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as copy:
                     counts = TCP_BYTES.unpack(copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size))
@@ -187,7 +195,6 @@ class Tally:
         self._done = asyncio.Event()
 
     def handle(self, message: zmesh.AgentMessage) -> None:
-        """The agent's handler."""
         if len(message.payload) == self._size:
             self._received += 1
             if self._received == self._mark:
@@ -198,7 +205,7 @@ class Tally:
             self._count_warmup()
 
     async def report(self) -> None:
-        """Wait for the last message, and tell the script what came."""
+        """Wait for the last message or for a stall, and report the count and the times to the script."""
         await done_or_stalled(self._done, lambda: self._received + self._warmed)
         self._channel.tell(
             received=self._received,
@@ -227,14 +234,14 @@ def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
 
 
 def policy_of(rules: int) -> bytes:
-    """A policy with so many grants, the last of which lets both sides send to each other."""
+    """Return a policy with ``rules`` rules, the last of which lets both sides send to each other."""
     others = "".join(f'[team-{n}]\nroles = ["team-{n}"]\nmay.publish-to = ["team.{n}.>"]\n' for n in range(1, rules))
     return f'{others}[sides]\nnodes = ["listening", "side-0"]\nmay.send-to = ["sides"]\n'.encode()
 
 
 @side
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """One way: count what comes."""
+    """Count one-way messages."""
     tally = Tally(channel, job)
     await network.register_agent(LISTENING, handler=tally.handle)
     announce(network, channel)
@@ -244,7 +251,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """One way: ``await agent.send`` for each message, then wait until the last is acknowledged."""
+    """Send one-way messages, and wait until the last is acknowledged."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     if job.rules:
@@ -255,10 +262,10 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 async def send_all(
     network: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job
 ) -> None:
-    """Warm up, send the job's messages when the script says so, and tell it how long that took."""
+    """Warm up, send the measured messages when the script says so, and report their count and start time."""
     await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
     await channel.wait_async()
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         payload = bytes(job.size)
         sent, last = 0, None
         for batch in job.batches(job.count):
@@ -281,7 +288,7 @@ async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, 
 
 @side
 async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Fan-out: ``await agent.broadcast`` for each message, after warm-ups until every subscriber has heard one."""
+    """Broadcast warm-up messages until every subscriber has received one, and then the measured messages."""
     agent = await network.register_agent(LISTENING)
     announce(network, channel)
     go = asyncio.ensure_future(channel.wait_async())
@@ -289,7 +296,7 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         await agent.broadcast(bytes(job.size - 1))
         await asyncio.wait([go], timeout=0.01)
     payload = bytes(job.size)
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         sent = 0
         for batch in job.batches(job.count):
             for _ in range(batch):
@@ -303,7 +310,7 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Fan-out: an agent that gets every broadcast."""
+    """Count the broadcasts of a fan-out."""
     tally = Tally(channel, job)
     await network.register_agent(CONNECTING + job.number, handler=tally.handle)
     await tally.report()
@@ -312,7 +319,6 @@ async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
 
 @side
 async def echo(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Answers every request with its payload."""
 
     async def handle(message: zmesh.AgentMessage) -> bytes:
         return message.payload
@@ -324,11 +330,11 @@ async def echo(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """One request at a time."""
+    """Measure the latency of one request at a time."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     await _round_trips(agent, job, job.warmup)
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         samples_ns = await _round_trips(agent, job, job.count)
     channel.tell(**latency_values(samples_ns), **watch.values())
 
@@ -346,11 +352,11 @@ async def _round_trips(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
 
 @side
 async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """``in_flight`` tasks, each awaiting its own request with its own deadline."""
+    """Measure the throughput of ``job.in_flight`` tasks, each of which awaits one request at a time."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     await _request_all(agent, job, job.warmup)
-    async with timed(network, job.way) as watch:
+    async with timed(network, job.transport) as watch:
         sent, answered = await _request_all(agent, job, job.count)
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())

@@ -1,6 +1,7 @@
-"""``perf/durable.py --queue``: five nodes that publish to a queue and are its members, killed in turn.
+"""The crash test of ``perf/durable.py --queue``, which kills five nodes of a queue group in turn.
 
-Each message must be handled, and take effect once: the members commit to one SQLite file, with ``zmesh.once``.
+Every node publishes and consumes. Each message must take effect exactly once: all handlers commit to one SQLite file,
+with ``zmesh.once``.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from itertools import cycle
 from pathlib import Path
 
 import zmesh
-from harness.durable_soak import ACCEPTED, CROWD, DATABASE, NUMBER_BYTES, PROCESS_BITS, Ledger, noting
+from harness.durable_soak import ACCEPTED, BATCH_SIZE, DATABASE, NUMBER_BYTES, PROCESS_BITS, DeliveryChecker, recorder
 from harness.mesh import announce, side
 from harness.runner import START_S, Channel, Job, Process, Role
 from harness.servers import node_port
@@ -24,36 +25,38 @@ NODES = 5
 GROUP, QUEUE = "soak", "members"
 FIRST_MEMBER, FIRST_PUBLISHER = 10, 20
 PAYLOAD_BYTES = 256
-UP_S = (0.5, 3.0)  # between two kills
-DOWN_S = (0.5, 14.0)  # others take over after ten: so each second one is back before
-PAUSE_S = 0.4  # of a publisher: so that there is something to do while nodes are killed
+UP_S = (0.5, 3.0)  # range of the pause before each kill
+# A node stays down for one of these times. Others take over after 10 s, so the node returns before or after that.
+DOWN_S = (0.5, 14.0)
+# Publishers pause between batches, so that their work lasts through several kills.
+PAUSE_S = 0.4
 POLL_S = 0.2
 
 
 @side
 async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """A member, and a publisher until all have published enough together. Only what has returned is written down."""
-    member = await network.register_agent(FIRST_MEMBER + job.number, handler=noting(job))
+    """Consume from the queue group, and publish until all nodes together have logged ``job.warmup`` messages."""
+    member = await network.register_agent(FIRST_MEMBER + job.number, handler=recorder(job))
     await member.join_group(GROUP, queue=QUEUE)
     publisher = await network.register_agent(FIRST_PUBLISHER + job.number)
     announce(network, channel)
     accepted = Path(job.home) / ACCEPTED
     file = os.open(accepted, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     rest, first = bytes(PAYLOAD_BYTES - NUMBER_BYTES), job.count << PROCESS_BITS
-    while accepted.stat().st_size // NUMBER_BYTES * CROWD < job.warmup:
-        payloads = (number.to_bytes(NUMBER_BYTES, "big") + rest for number in range(first, first + CROWD))
+    while accepted.stat().st_size // NUMBER_BYTES * BATCH_SIZE < job.warmup:
+        payloads = (number.to_bytes(NUMBER_BYTES, "big") + rest for number in range(first, first + BATCH_SIZE))
         await asyncio.gather(*(publisher.publish(GROUP, payload, durable=True) for payload in payloads))
         os.write(file, first.to_bytes(NUMBER_BYTES, "big"))
-        first += CROWD
+        first += BATCH_SIZE
         await asyncio.sleep(PAUSE_S)
     await channel.wait_async()
 
 
 class _Nodes:
-    """The processes, each known by its number, whatever run it is in."""
+    """The node processes, which keep their numbers across restarts."""
 
     def __init__(self, home: str, messages: int, loop: str) -> None:
-        self.ledger = Ledger(Path(home) / ACCEPTED, Path(home) / DATABASE)
+        self.checker = DeliveryChecker(Path(home) / ACCEPTED, Path(home) / DATABASE)
         addresses = [f"tcp://127.0.0.1:{node_port()}" for _ in range(NODES)]
         job = Job("soak.queue", 0, PAYLOAD_BYTES, messages, loop=loop, home=home)
         self._jobs = [
@@ -61,13 +64,14 @@ class _Nodes:
             for at, address in enumerate(addresses)
         ]
         self.processes = [Process(self._jobs[0])]
-        self.processes[0].ask(START_S)  # the mesh is made
+        # Wait until the first node has created the mesh.
+        self.processes[0].ask(START_S)
         self.processes += map(Process, self._jobs[1:])
         for process in self.processes[1:]:
             process.ask(START_S)
 
-    def start_again(self, number: int) -> None:
-        """A killed one runs again."""
+    def restart(self, number: int) -> None:
+        """Restart a killed node, with a new range of message numbers."""
         job = self._jobs[number]
         self._jobs[number] = dataclasses.replace(job, count=job.count + NODES)
         self.processes[number].__exit__(None, None, None)
@@ -75,7 +79,7 @@ class _Nodes:
         self.processes[number].ask(START_S)
 
     def end(self) -> None:
-        """Let all leave."""
+        """Shut down all nodes gracefully."""
         for process in self.processes:
             process.tell()
         for process in self.processes:
@@ -83,47 +87,47 @@ class _Nodes:
 
 
 def run(messages: int, seed: int, loop: str) -> int:
-    """Kill the nodes in turn until all is handled, and report. 1 where something was lost, or had its effect twice."""
-    chance = random.Random(seed)  # the moments need not be secret
+    """Kill the nodes in turn until all messages are handled. Return 1 if any was lost or applied twice."""
+    rng = random.Random(seed)
     with tempfile.TemporaryDirectory(prefix="zmesh-soak-") as home:
-        started, kills, longest_s = time.monotonic(), 0, 0.0
+        started = time.monotonic()
+        kills = 0
         nodes = _Nodes(home, messages, loop)
         for number in cycle(range(NODES)):
-            if _is_all_handled(nodes.ledger, messages, chance.uniform(*UP_S)):
+            if _is_all_handled(nodes.checker, messages, rng.uniform(*UP_S)):
                 break
             nodes.processes[number].kill()
             kills += 1
-            down_s = chance.choice(DOWN_S)
-            longest_s = max(longest_s, down_s)
-            time.sleep(down_s)
-            nodes.start_again(number)
+            time.sleep(rng.choice(DOWN_S))
+            nodes.restart(number)
         elapsed_s = time.monotonic() - started
-        time.sleep(1.0)  # what comes twice would come now
+        # Give late duplicates time to arrive.
+        time.sleep(1.0)
         nodes.end()
-        ledger = nodes.ledger
-        ledger.read()
+        checker = nodes.checker
+        checker.read()
         lines = {
             "seconds": f"{elapsed_s:,.0f}",
             "seed": f"{seed}",
             "nodes killed in turn (SIGKILL)": f"{kills}",
-            "published (`publish` returned)": f"{ledger.accepted.count:,}",
-            "handled, whose `publish` was killed before it returned": f"{ledger.unasked:,}",
-            "handed out again, and left alone by `once`": f"{ledger.again:,}",
-            "lost": f"{ledger.missing}",
-            "doubled": f"{ledger.doubled}",
+            "published (`publish` returned)": f"{checker.accepted.count:,}",
+            "handled, whose `publish` was killed before it returned": f"{checker.unlogged:,}",
+            "redelivered, and deduplicated by `once`": f"{checker.again:,}",
+            "lost": f"{checker.missing}",
+            "applied twice": f"{checker.doubled}",
         }
         for name, value in lines.items():
             print(f"| {name} | {value} |", flush=True)
-        return int(ledger.missing > 0 or ledger.doubled > 0)
+        return int(checker.missing > 0 or checker.doubled > 0)
 
 
-def _is_all_handled(ledger: Ledger, messages: int, within_s: float) -> bool:
-    """Whether all is published and handled within the time."""
+def _is_all_handled(checker: DeliveryChecker, messages: int, within_s: float) -> bool:
+    """Wait up to ``within_s``, and return whether all messages have been published and handled."""
     until = time.monotonic() + within_s
     while time.monotonic() < until:
         time.sleep(POLL_S)
-        ledger.read()
-        if ledger.accepted.count >= messages and not ledger.missing:
+        checker.read()
+        if checker.accepted.count >= messages and not checker.missing:
             return True
     return False
 

@@ -1,7 +1,7 @@
-"""Membership on real sockets: a mesh of control planes in many processes of this machine, all on loopback.
+"""The ``real-`` cases of ``perf/membership.py``: a mesh of control planes on loopback sockets.
 
-A process hosts several nodes, since the interpreter takes memory. Keys and certificates are made, and processes
-started, before the clock runs.
+In large meshes, each process hosts several nodes to save memory. The keys, certificates and processes are created
+before the clock starts.
 """
 
 from __future__ import annotations
@@ -32,23 +32,22 @@ from zmesh.registry.control_events import ControlNotice, PeerNotice
 from zmesh.security import Identity, Keystore, NodeKeys, Verifier
 from zmesh.transport.zeromq import bind_port_block
 
-# -- the process that hosts control planes, told what to do in lines of JSON -------------------------------------------
+# -- a process that hosts control planes, and takes commands as JSON lines ---------------------------------------------
 
-# Each node has a whole control plane as ``AgentNetwork`` has it: a context, four CURVE sockets, a thread, and its own
-# view, statements and records. There is no data plane. Times are ``time.monotonic``, which is one clock for all
-# processes of a machine.
+# Each node has the same control plane as an ``AgentNetwork``: a context, four CURVE sockets, a thread, and its own
+# membership state. There is no data plane. Times come from ``time.monotonic``, which all processes of a machine share.
 
 HOST = "127.0.0.1"
-LOOK_S = 0.1
+POLL_S = 0.1
 ENDS = (MemberEventKind.DIED, MemberEventKind.LEFT)
 
 
 class HostedNode:
-    """A control plane, and what it was told."""
+    """A control plane, and the membership events that it has reported."""
 
     def __init__(self, identity: Identity, timings: Timings, seed: int) -> None:
-        self.known: set[str] = set()  # members told of, with their records
-        self.told_at = 0.0  # when the last of them was
+        self.known: set[str] = set()  # the members whose records have arrived
+        self.told_at = 0.0  # when the latest of those records arrived
         self.deaths: dict[str, float] = {}
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.plane = ControlPlane(
@@ -65,7 +64,7 @@ class HostedNode:
         self.plane.start(self._sockets, self._record(identity))
 
     def stop(self) -> None:
-        """End without a word."""
+        """Stop without notifying the other nodes."""
         self.plane.stop(goodbye=False)
         self._sockets.data.close(linger=0)
         self._sockets.publish.close(linger=0)
@@ -108,7 +107,7 @@ class Hosting:
         self._sizes: set[int] = set()
 
     def start(self, count: int, seeds: list[tuple[str, int]], seed: int) -> dict[str, Any]:
-        """Start so many of them."""
+        """Start up to ``count`` more nodes, which connect to ``seeds``."""
         began = time.monotonic()
         ports = []
         for number, identity in zip(range(count), self._identities, strict=False):
@@ -120,7 +119,7 @@ class Hosting:
         return {"began_at": began, "started_at": time.monotonic(), "ports": ports}
 
     def agree(self, count: int, timeout_s: float) -> dict[str, Any]:
-        """Wait until all have a view of so many members, and were told of each."""
+        """Wait until every node has ``count`` members in its view, and has received their records."""
         deadline = time.monotonic() + timeout_s
         viewed_at = None
         while time.monotonic() < deadline:
@@ -129,7 +128,7 @@ class Hosting:
                 viewed_at = time.monotonic()
             if viewed_at is not None and all(len(node.known) == count - 1 for node in self._nodes):
                 break
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return {
             "viewed_at": viewed_at,
             "told_at": max(node.told_at for node in self._nodes),
@@ -139,32 +138,25 @@ class Hosting:
         }
 
     def deaths(self, name: str, timeout_s: float) -> dict[str, Any]:
-        """Wait until all were told of that death; when each was."""
+        """Wait until every node has learned of the named node's death, and return the times at which they did."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and not all(name in node.deaths for node in self._nodes):
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return {"at": [node.deaths.get(name) for node in self._nodes]}
 
     def usage(self) -> dict[str, Any]:
-        """What this process has used, and who its nodes were told has died."""
+        """Return this process's resource usage, and the nodes that were reported dead."""
         spent = resource.getrusage(resource.RUSAGE_SELF)
         statistics = [node.plane.statistics() for node in self._nodes]
-        incidents: dict[str, int] = {}
-        for one in statistics:
-            for kind, times in one.incidents.items():
-                incidents[kind] = incidents.get(kind, 0) + times
         return {
             "at": time.monotonic(),
             "cpu_s": spent.ru_utime + spent.ru_stime,
             "pss_kib": _pss_kib(),
             "frames_sent": sum(one.frames_sent for one in statistics),
-            "dials": sum(one.dials_opened for one in statistics),
-            "incidents": incidents,
             "dead": sorted({name for node in self._nodes for name in node.deaths}),
         }
 
     def stop(self) -> None:
-        """End all."""
         for node in self._nodes:
             node.stop()
 
@@ -175,7 +167,7 @@ class Hosting:
 
 
 def _pss_kib() -> int:
-    """The memory of this process, with its share of what it shares with others."""
+    """Return this process's proportional set size, which divides shared pages among their users."""
     for line in Path("/proc/self/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1])
@@ -183,7 +175,7 @@ def _pss_kib() -> int:
 
 
 def serve(identities: Sequence[Identity], preset: str, commands: int, answers: int) -> None:
-    """Obey what is read from one descriptor, until it ends, and answer on the other."""
+    """Execute the commands from one file descriptor until it closes, and write the replies to the other."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     hosting = Hosting(identities, PRESETS[preset].timings)
@@ -200,17 +192,19 @@ def serve(identities: Sequence[Identity], preset: str, commands: int, answers: i
     hosting.stop()
 
 
-PROCESSES = 200  # at most, that host nodes: many threads of one interpreter hinder each other
+# Nodes are spread over up to this many processes, because the threads of one interpreter contend for the GIL.
+PROCESSES = 200
 VICTIMS = 10
-LIMIT_S = 150.0  # for one run: then all processes are killed
-SPARE_S = 5.0  # of that, to say that it has taken too long
+# A run is aborted after ``LIMIT_S``. The last ``SPARE_S`` of that time are reserved for reporting the timeout.
+LIMIT_S = 150.0
+SPARE_S = 5.0
 SETTLE_S = 5.0
 IDLE_S = 30.0
 DEATH_S = 20.0
 GROUP_S = 10.0
-GROUP = 8  # processes
+GROUP = 8  # processes that start together
 ESTABLISHED = "01"
-LAST_EPHEMERAL = 32_768  # the ports of servers are below
+LAST_EPHEMERAL = 32_768  # Nodes listen on lower ports.
 
 
 class OutOfTime(Exception):
@@ -218,7 +212,7 @@ class OutOfTime(Exception):
 
 
 def identities(directory: Path, names: Sequence[str]) -> list[Identity]:
-    """Members of a mesh made for this."""
+    """Create a mesh, and return an identity in it for each name."""
     keystore = Keystore(directory, "perf")
     keystore.found(now_ms())
     authority = keystore.authority()
@@ -242,7 +236,7 @@ def identities(directory: Path, names: Sequence[str]) -> list[Identity]:
 
 
 class HostProcess:
-    """The script's end of one process, forked from it, so that it need not start an interpreter."""
+    """The script's handle to a process that hosts nodes. The process is forked, to save Python's start time."""
 
     def __init__(self, nodes: Sequence[Identity], preset: str) -> None:
         self.names = [identity.node_id for identity in nodes]
@@ -256,11 +250,11 @@ class HostProcess:
         os.close(answers)
 
     def tell(self, do: str, **values: object) -> None:
-        """Have it do something; its answer is to be heard."""
+        """Send a command. ``hear`` returns its reply."""
         os.write(self._commands, json.dumps({"do": do, **values}).encode() + b"\n")
 
     def hear(self, deadline: float) -> dict[str, Any]:
-        """Its answer."""
+        """Return the next reply. Raises ``OutOfTime`` at the deadline, or if the process has exited."""
         while b"\n" not in self._buffer:
             left_s = max(0.0, deadline - time.monotonic())
             chunk = os.read(self._answers, 1 << 16) if select.select([self._answers], [], [], left_s)[0] else b""
@@ -272,21 +266,20 @@ class HostProcess:
         return answer
 
     def kill(self) -> None:
-        """SIGKILL."""
         if self._pid:
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
             self._pid = 0
 
     def close(self) -> None:
-        """Free what is left."""
+        """Kill the process, and close its pipes."""
         self.kill()
         os.close(self._commands)
         os.close(self._answers)
 
 
 def _be_host(nodes: Sequence[Identity], preset: str, commands: int, answers: int) -> NoReturn:
-    """The rest of this process's life."""
+    """Serve commands in the forked child, and exit without returning into the script."""
     status = 1
     try:
         for descriptor in range(3, max(commands, answers) + 1):
@@ -300,7 +293,7 @@ def _be_host(nodes: Sequence[Identity], preset: str, commands: int, answers: int
 
 
 class RealMesh:
-    """All processes. The first node is the one that the others know."""
+    """All processes of the mesh. The first node is the seed of the others."""
 
     def __init__(self, hosts: list[HostProcess]) -> None:
         self.hosts = hosts
@@ -309,14 +302,14 @@ class RealMesh:
         self.began_at = self.started_at = 0.0
 
     def all(self, do: str, hosts: Sequence[HostProcess] | None = None, **values: object) -> list[dict[str, Any]]:
-        """Have each do it at the same time."""
+        """Run a command concurrently in the given processes, or in all, and return their replies."""
         hosts = self.hosts if hosts is None else hosts
         for host in hosts:
             host.tell(do, **values)
         return [host.hear(self._deadline) for host in hosts]
 
     def start(self, group: int) -> None:
-        """Start all nodes, as fast as they start; each ``group`` processes when the first node knows those before."""
+        """Start the nodes of ``group`` processes at a time, and wait for the seed to know them before continuing."""
         first, *others = self.hosts
         answer = self.all("start", [first], count=1, seeds=[], seed=0)[0]
         self.began_at = answer["began_at"]
@@ -333,7 +326,7 @@ class RealMesh:
                 self.all("agree", [first], count=known, timeout_s=GROUP_S)
 
     def agree(self) -> dict[str, Any]:
-        """Wait until all know all, in the same view."""
+        """Wait until all nodes have the same view, and know every member."""
         answers = self.all("agree", count=self.nodes, timeout_s=self._deadline - time.monotonic() - SPARE_S)
         views = {tuple(view) for answer in answers for view in answer["views"]}
         if len(views) != 1 or any(answer["known"] != [self.nodes] for answer in answers):
@@ -345,20 +338,16 @@ class RealMesh:
         }
 
     def usage(self) -> dict[str, Any]:
-        """What all have used together."""
+        """Return the total resource usage of all processes."""
         answers = self.all("usage")
-        incidents: dict[str, int] = {}
-        for answer in answers:
-            for kind, count in answer["incidents"].items():
-                incidents[kind] = incidents.get(kind, 0) + count
-        sums = {key: sum(answer[key] for answer in answers) for key in ("cpu_s", "pss_kib", "frames_sent", "dials")}
+        sums = {key: sum(answer[key] for answer in answers) for key in ("cpu_s", "pss_kib", "frames_sent")}
         dead = {name for answer in answers for name in answer["dead"]}
-        return {**sums, "at": time.monotonic(), "incidents": incidents, "dead": dead, "lo_bytes": _loopback_bytes()}
+        return {**sums, "at": time.monotonic(), "dead": dead, "lo_bytes": _loopback_bytes()}
 
 
 @contextmanager
 def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
-    """Processes for so many nodes, of which the last ``alone`` have one each to themselves."""
+    """Fork the processes of a mesh. Each of the last ``alone`` nodes gets its own process."""
     with ExitStack() as stack:
         names = [f"node-{number:05}" for number in range(nodes)]
         made = identities(Path(stack.enter_context(tempfile.TemporaryDirectory())), names)
@@ -367,7 +356,8 @@ def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
         parts = [made[at : min(at + each, shared)] for at in range(0, shared, each)]
         parts += [[identity] for identity in made[shared:]]
         hosts: list[HostProcess] = []
-        gc.freeze()  # so that the processes share what is here
+        # This keeps the children's garbage collectors from copying the pages that they share.
+        gc.freeze()
         for part in parts:
             hosts.append(HostProcess(part, preset))
             stack.callback(hosts[-1].close)
@@ -375,7 +365,7 @@ def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
 
 
 def _loopback_bytes() -> int:
-    """What has been sent over the loopback interface, with all headers."""
+    """Return the bytes sent over the loopback interface, including headers."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, rest = line.partition(":")
         if name.strip() == "lo":
@@ -392,7 +382,7 @@ def _connections() -> int:
 
 
 def real_join(nodes: int, preset: str) -> Measured:
-    """All start at once, and know one of them."""
+    """Measure convergence when all nodes start at once with one seed."""
     with mesh(nodes, preset) as real:
         before = real.usage()
         real.start(len(real.hosts))
@@ -410,7 +400,7 @@ def real_join(nodes: int, preset: str) -> Measured:
 
 
 def real_idle(nodes: int, preset: str) -> Measured:
-    """They have joined, and nothing happens."""
+    """Measure the CPU time, traffic and memory of a converged, idle mesh."""
     with mesh(nodes, preset) as real:
         real.start(GROUP)
         real.agree()
@@ -430,7 +420,7 @@ def real_idle(nodes: int, preset: str) -> Measured:
 
 
 def real_kill(nodes: int, preset: str) -> Measured:
-    """Ten processes are killed, one after the other: when do all that live know?"""
+    """Kill ten processes in turn, and measure how long each survivor takes to detect each death."""
     with mesh(nodes, preset, alone=VICTIMS) as real:
         real.start(GROUP)
         real.agree()

@@ -1,9 +1,14 @@
-"""Runs the two sides of a benchmark as two processes, and reports what they measured.
+"""Starts the processes of a benchmark, and reports their measurements. All scripts use these terms:
 
-A script starts itself again for each side, with the hidden arguments ``--role JOB``, or forks (see ``forking``). A side
-and the script exchange lines of JSON over pipes, so the network carries nothing but the messages measured.
-Clocks: ``time.monotonic_ns`` is one clock for all processes of a machine, so a time taken at the sender can be
-subtracted from one taken at the receiver.
+- A *case* is one workload, such as ``one-way/64``.
+- A *contender* is a system in one configuration. A *rival* is a system other than zmesh.
+- A *run* measures one contender once, and a *round* has one run of every contender.
+- A *side* is a child process of a run, such as the sender or the receiver.
+- A *role* is the function that a side executes, and a ``Job`` holds its parameters.
+
+The script starts each side by running itself with the hidden option ``--role JOB``, or by forking (see ``forking``).
+They communicate over pipes, so the network carries only the measured messages. All processes of a machine share
+``time.monotonic_ns``, so a sender's timestamp can be subtracted from a receiver's.
 """
 
 from __future__ import annotations
@@ -31,42 +36,46 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
-STALL_S = 15.0  # no message for this long: the rest is counted as lost and the run ends
-RUN_S = 120.0  # a side has this long for what is measured
-START_S = 60.0  # a side has this long to start, connect and warm up; machines under test are often busy
+# After this long without a message, the run ends, and the remaining messages count as lost.
+STALL_S = 15.0
+# This is the timeout for the measured part of a run.
+RUN_S = 120.0
+# This is the timeout for starting, connecting and warming up. It allows for a busy machine.
+START_S = 60.0
 BATCH_BYTES = 64 * 1024
-BATCH_REQUESTS = 5  # per task
+BATCH_REQUESTS = 5  # requests that a task sends between two checks of the time limit
 ROLE_FLAG = "--role"
 
 Values = Mapping[str, float | str]
 T = TypeVar("T")
 
-# The ways that the bytes of a run can take, all within this machine. UNIX includes shared memory.
+# These are the transports that a run can use. UNIX includes shared memory.
 UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
 ENCRYPTED: Final = (TLS, CURVE)
-WAYS: Final = (UNIX, TLS, CURVE)  # those of zmesh, which has no TCP without encryption
+TRANSPORTS: Final = (UNIX, TLS, CURVE)  # zmesh has no unencrypted TCP.
 
 
 class SideFailed(Exception):
-    """A side of a benchmark ended or fell silent before it had said what it was asked."""
+    """A child process exited or timed out before it sent the expected report."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What one side of one run is told to do."""
+    """The parameters of one side of one run. This class is unrelated to ``zmesh.Job``."""
 
     role: str
     count: int  # messages or requests that are measured
-    size: int  # payload bytes; warm-up messages are one byte shorter, which is how a receiver tells them apart
+    # This is the payload size in bytes. Receivers recognize warm-up messages by their being one byte shorter.
+    size: int
     warmup: int  # messages or requests before the clock starts
     in_flight: int = 1  # requests open at a time
     subscribers: int = 0
-    rules: int = 0  # of the mesh's policy; 0: there is none
-    number: int = 0  # which of the subscribers
-    pattern: str = ""
-    way: str = UNIX
+    rules: int = 0  # size of the access policy, or 0 for no policy
+    number: int = 0  # the index among sides with the same role
+    pattern: str = ""  # a variant, whose meaning depends on the role
+    transport: str = UNIX
     loop: str = ""  # "uvloop", "asyncio", or "" for a side without an event loop
-    home: str = ""  # directory of keys that both zmesh sides share
+    home: str = ""  # the home directory that the zmesh sides share
     listen: str = "tcp://127.0.0.1:0"
     address: str = ""  # where the other side listens
     server_key: str = ""
@@ -86,56 +95,56 @@ class Job:
                 return
 
     def at_home(self, home: str) -> Job:
-        """The same job with the directory of keys that both sides share."""
+        """Return a copy with the given home directory."""
         return replace(self, home=home)
 
     def numbered(self, number: int) -> Job:
-        """The same job for one of several alike sides."""
+        """Return a copy with the given index."""
         return replace(self, number=number)
 
     def shares(self, count: int) -> list[int]:
-        """``count`` requests dealt out to ``in_flight`` tasks."""
+        """Divide ``count`` requests evenly among ``in_flight`` tasks."""
         each, rest = divmod(count, self.in_flight)
         return [each + (index < rest) for index in range(self.in_flight)]
 
     def towards(self, peer: Values) -> Job:
-        """The same job for the side that connects to what ``peer`` announced."""
+        """Return a copy that connects to the address in the peer's report."""
         return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
 
 
 class Channel:
-    """A side's line to the script that started it. What the side prints goes to standard error: only JSON goes here."""
+    """A side's connection to its script. It takes over standard output, and redirects prints to standard error."""
 
     def __init__(self) -> None:
         self._out = os.fdopen(os.dup(1), "w", buffering=1)
         os.dup2(2, 1)
 
     def tell(self, **values: float | str) -> None:
-        """Send one line to the script."""
+        """Send a report to the script, as one line of JSON."""
         self._out.write(json.dumps(values) + "\n")
 
     def wait(self) -> None:
-        """Block until the script says to go on. Ends the process if the script is gone."""
+        """Block until the script says to continue. Exit if the script is gone."""
         if not sys.stdin.readline():
             raise SystemExit("the benchmark script that started this side is gone")
 
     def told_within(self, seconds: float) -> bool:
-        """Whether the script says to go on within ``seconds``; takes the line if so."""
+        """Wait up to ``seconds``, and return whether the script has said to continue."""
         ready = bool(select.select([sys.stdin], [], [], seconds)[0])
         if ready:
             self.wait()
         return ready
 
     async def wait_async(self) -> None:
-        """``wait`` without holding up the event loop."""
+        """Wait until the script says to continue, without blocking the event loop."""
         await asyncio.get_running_loop().run_in_executor(None, self.wait)
 
-    async def order_async(self) -> str:
-        """The next line that the script tells this side; "" when the script ends it."""
+    async def next_command(self) -> str:
+        """Return the script's next command, or "" when the script ends this side."""
         return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
 
     async def until_ended(self) -> None:
-        """Stay until the script ends this side: the others may still wait for its acknowledgements."""
+        """Wait until the script ends this side. Other sides may need its acknowledgements until then."""
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
@@ -205,10 +214,10 @@ def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]
 
 
 class Process:
-    """The script's end of one side. A context manager: on leaving, the side is told to end, then made to."""
+    """The script's handle to one side. On exit, it closes the side's input, and kills a side that lingers."""
 
     def __init__(self, job: Job, inside: Sequence[str] = ()) -> None:
-        """``inside`` is what the command line begins with, where the side is to run elsewhere."""
+        """Start the side. ``inside`` is a command prefix, such as ``ip netns exec NAME``."""
         self._role = job.role
         self._buffer = b""
         self._child: subprocess.Popen[bytes] | _ForkedSide
@@ -223,13 +232,13 @@ class Process:
         )
 
     def ask(self, timeout_s: float = START_S) -> dict[str, Any]:
-        """The next line the side says. Raises ``SideFailed`` if it ends, or says nothing in time."""
+        """Return the side's next report. Raises ``SideFailed`` if the side exits or times out."""
         output = self._child.stdout
         assert output is not None
         deadline = time.monotonic() + timeout_s
         while b"\n" not in self._buffer:
             if not select.select([output], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                raise SideFailed(f"{self._role} said nothing for {timeout_s:.0f} s")
+                raise SideFailed(f"{self._role} sent no report for {timeout_s:.0f} s")
             chunk = output.read(65536)
             if not chunk:
                 raise SideFailed(f"{self._role} ended early with exit code {self._child.wait()}")
@@ -238,30 +247,28 @@ class Process:
         values: dict[str, Any] = json.loads(line)
         return values
 
-    def tell(self, order: str = "go") -> None:
-        """Let a side that waits go on."""
+    def tell(self, command: str = "go") -> None:
+        """Send a command to the side. By default, it lets a waiting side continue."""
         assert self._child.stdin is not None
         try:
-            self._child.stdin.write(f"{order}\n".encode())
+            self._child.stdin.write(f"{command}\n".encode())
         except BrokenPipeError:
             raise SideFailed(f"{self._role} ended early with exit code {self._child.wait()}") from None
 
     @property
     def pid(self) -> int:
-        """Its process."""
         return self._child.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended."""
         return self._child.poll() is None
 
     def signal(self, number: int) -> None:
-        """Send it a signal; one that has ended is left alone."""
+        """Send a signal to the side, unless it has exited."""
         self._child.send_signal(number)
 
     def kill(self) -> None:
-        """End the side at once, whatever it is doing."""
+        """Kill the side, and wait for it to exit."""
         self._child.kill()
         self._child.wait()
 
@@ -283,7 +290,7 @@ class Process:
 
 
 class Stopwatch:
-    """Wall time and CPU time of this process from construction on."""
+    """Measures this process's wall time and CPU time since the stopwatch was created."""
 
     def __init__(self) -> None:
         self.started_ns = time.monotonic_ns()
@@ -291,7 +298,7 @@ class Stopwatch:
         self._thread_started_ns = time.thread_time_ns()
 
     def values(self) -> dict[str, float]:
-        """CPU time so far: as a percentage of one core, of all threads, and of the calling thread."""
+        """Return the CPU time of the process, also as a percentage of one core, and of the calling thread."""
         cpu_ns = time.process_time_ns() - self._cpu_started_ns
         thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
         percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
@@ -299,7 +306,7 @@ class Stopwatch:
 
 
 def run_script(main: Callable[[list[str]], int]) -> NoReturn:
-    """Run a benchmark script and end the process. A side that failed has printed why, so here a sentence is enough."""
+    """Run a script's ``main`` and exit. A failed side has printed its own traceback, so none is added here."""
     try:
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
@@ -309,7 +316,7 @@ def run_script(main: Callable[[list[str]], int]) -> NoReturn:
 
 
 def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
-    """Play a side and return True when ``argv`` is that of a side; return False in the script itself."""
+    """If ``argv`` starts with ``--role``, run that role and return True. Otherwise, return False."""
     if argv[:1] != [ROLE_FLAG]:
         return False
     job = Job(**json.loads(argv[1]))
@@ -318,9 +325,9 @@ def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
 
 
 async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:
-    """Wait until ``done`` is set, or until ``progress`` has stood still for ``STALL_S``.
+    """Wait until ``done`` is set, or until ``progress()`` has not changed for ``STALL_S``.
 
-    While it is 0, the other side may still be starting.
+    While the progress is 0, the other side may still be starting, so the timeout is ``START_S``.
     """
     before = -1
     while not done.is_set() and progress() != before:
@@ -330,7 +337,7 @@ async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> N
 
 
 def latency_values(samples_ns: list[int]) -> dict[str, float]:
-    """The percentiles of some round trips, in microseconds."""
+    """Return the 50th, 99th and 99.9th percentile of the samples, in microseconds."""
     ordered = sorted(samples_ns)
     last = len(ordered) - 1
     return {
@@ -340,7 +347,7 @@ def latency_values(samples_ns: list[int]) -> dict[str, float]:
 
 
 def loop_names(choice: str | None) -> list[str]:
-    """The event loops to measure for ``--loop``: its own name, both, or uvloop where it is installed."""
+    """Return the event loops that ``--loop`` selects. The default is uvloop, if it is installed."""
     installed = importlib.util.find_spec("uvloop") is not None
     if choice == "both":
         return ["uvloop", "asyncio"] if installed else ["asyncio"]
@@ -348,7 +355,6 @@ def loop_names(choice: str | None) -> list[str]:
 
 
 def runner_for(name: str) -> asyncio.Runner:
-    """A runner with the event loop called ``name``."""
     if name == "uvloop":
         import uvloop
 
@@ -362,10 +368,10 @@ def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
-# -- results: a table for people, rows of JSON for programs ------------------------------------------------------------
+# -- results, as a table and as JSON -----------------------------------------------------------------------------------
 
-# On a shared machine only the ratio of two figures taken one after the other means much. So each run gives ratios
-# between neighbours, and the table shows their median beside the medians of the figures themselves.
+# The speed of a shared machine varies, so only results from the same round are comparable. Ratios are therefore
+# computed within each round, and the table shows their median.
 
 OURS = "zmesh"
 UNITS = {
@@ -471,7 +477,7 @@ Measured = Mapping[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One figure: the median of the runs, and the least and greatest of them."""
+    """One metric of one contender: its median, minimum and maximum over all runs."""
 
     system: str
     variant: str
@@ -486,37 +492,39 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """A system in one case. ``measure`` makes one run from start to end, processes and all."""
+    """A system in one configuration. ``measure`` performs a complete run, including starting its processes."""
 
     system: str
     variant: str
     measure: Callable[[], Measured] = field(compare=False)
     loop: str = ""  # the event loop in the variant, "" for none
-    way: str = ""  # of its bytes; "" where all contenders of the case take the same
+    transport: str = ""  # may be empty if all contenders use the same transport
     is_detail: bool = False  # a baseline that the short table of ``Summary`` leaves out
 
     def is_rival_of(self, ours: Contender) -> bool:
-        """Whether ``ours`` is to be divided by this one: a baseline on the same loop, or on none.
+        """Return whether this contender is a fair baseline for ``ours``.
 
-        Both encrypt, or neither does: no ratio compares a run that pays for a cipher with one that does not.
+        A baseline uses the same event loop or none, and is encrypted exactly if ``ours`` is.
         """
-        is_alike = (self.way in ENCRYPTED) == (ours.way in ENCRYPTED)
+        is_alike = (self.transport in ENCRYPTED) == (ours.transport in ENCRYPTED)
         return self.system != OURS and self.loop in ("", ours.loop) and is_alike
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """What a ratio shall reach, or a figure of zmesh's: at least ``at_least``, or at most ``at_most``."""
+    """A lower or upper bound for one of zmesh's results, or for its ratio to a baseline."""
 
     case: str
     metric: str
-    against: str  # how the baseline's variant begins; "" for zmesh's figure itself
+    # This is a prefix of the baseline's variant. If it is empty, the goal applies to zmesh's own result.
+    against: str
     at_least: float | None = None
     at_most: float | None = None
-    ours: str = ""  # how the variant of zmesh begins that it is about; "" for all
+    # The goal applies only to the zmesh variants with this prefix.
+    ours: str = ""
 
     def judge(self, row: Row) -> str:
-        """The goal and whether the row's median meets it, in words; "" if the row is not what the goal is about."""
+        """Describe the goal and whether the row's median meets it. Return "" if the goal does not apply to the row."""
         ours, _, against = row.variant.partition(" / ")
         metric = f"{self.metric}_ratio" if self.against else self.metric
         is_other = row.system != OURS if not self.against else not against.startswith(self.against)
@@ -538,12 +546,12 @@ class Results:
         self._runs: dict[str, dict[Contender, list[Measured]]] = {}
 
     def wants(self, case: str) -> bool:
-        """Whether ``--case`` asks for this one."""
+        """Return whether ``--case`` selects the case, and remember its name for the error message."""
         self._offered[case] = None
         return case.endswith(self._options.case)
 
     def finish(self) -> int:
-        """Write what ``--json`` asks for, and return the exit code."""
+        """Write the ``--json`` file if requested, and return the exit code."""
         if not self._runs:
             print(f"no case ends in {self._options.case!r}; there are: {', '.join(self._offered)}", file=sys.stderr)
             return 2
@@ -560,14 +568,14 @@ class Results:
         self._runs.setdefault(case, {}).setdefault(contender, []).append(measured)
 
     def figure_rows(self, case: str) -> Iterator[Row]:
-        """The figures of a case as measured."""
+        """Yield a row for each contender and metric of a case."""
         for contender, runs in self._runs[case].items():
             for metric in runs[0]:
                 values = [run[metric] for run in runs]
                 yield _row(contender.system, contender.variant, case, metric, values, UNITS[metric])
 
     def ratio_rows(self, case: str) -> Iterator[Row]:
-        """zmesh divided by each baseline it compares with, run by run."""
+        """Yield the ratios of zmesh to each comparable baseline, computed within each round."""
         measured = self._runs[case]
         for ours in (contender for contender in measured if contender.system == OURS):
             for rival in (contender for contender in measured if contender.is_rival_of(ours)):
@@ -579,7 +587,7 @@ class Results:
                         yield _row(f"{OURS}/{rival.system}", variant, case, f"{metric}_ratio", ratios, "x")
 
     def print_case(self, case: str) -> None:
-        """Show one case to people."""
+        """Print a case's table, followed by its ratios and goals."""
         print(f"\n{case}: median [minimum - maximum] of {self._run_count(case)} runs")
         lines = [["system", "variant", *next(iter(self._runs[case].values()))[0]]]
         for contender in self._runs[case]:
@@ -588,7 +596,8 @@ class Results:
         _print_columns(lines)
         for row in (*self.figure_rows(case), *self.ratio_rows(case)):
             verdict = next(filter(None, (goal.judge(row) for goal in self._goals)), "")
-            if verdict or "/" in row.system:  # the other figures are in the table
+            # List only goals and ratios, because the table already shows the other results.
+            if verdict or "/" in row.system:
                 print(f"  {row.metric:26} {row.variant:60} {_cell(row):>22}  {verdict}")
 
     def _run_count(self, case: str) -> int:
@@ -596,7 +605,7 @@ class Results:
 
 
 def at_least(least: int) -> Callable[[str], int]:
-    """For argparse: a whole number that is not below ``least``."""
+    """Return an argparse type for integers of at least ``least``."""
 
     def whole_number(text: str) -> int:
         if int(text) < least:
@@ -607,14 +616,14 @@ def at_least(least: int) -> Callable[[str], int]:
 
 
 def above_zero(text: str) -> float:
-    """For argparse: a number above 0."""
+    """Parse an argument that must be a finite, positive number."""
     if not 0 < float(text) < math.inf:
         raise argparse.ArgumentTypeError(f"{text} is not a number above 0")
     return float(text)
 
 
 def file_to_write(text: str) -> Path:
-    """For argparse: a file whose directory is there, or is made now, so that nothing is measured in vain."""
+    """Parse an output path and create its directory now, so that a bad path fails before the measurement."""
     path = Path(text)
     try:
         path.parent.mkdir(exist_ok=True)
@@ -623,9 +632,15 @@ def file_to_write(text: str) -> Path:
     return path
 
 
+def script_parser(description: str) -> argparse.ArgumentParser:
+    """Return a parser whose ``--help`` shows a script's docstring with its line breaks."""
+    text = description.replace("``", "`")
+    return argparse.ArgumentParser(description=text, formatter_class=argparse.RawDescriptionHelpFormatter)
+
+
 def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> argparse.ArgumentParser:
-    """The options that all benchmarks have."""
-    parser = argparse.ArgumentParser(description=description)
+    """Return a parser with the options that most benchmarks share."""
+    parser = script_parser(description)
     parser.add_argument("--case", default="", help="run only the cases whose name ends in this")
     parser.add_argument(
         "--runs", "--rounds", type=at_least(least_runs), default=runs, help=f"runs per result (default: {runs})"
@@ -639,7 +654,7 @@ def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> ar
 
 
 def run_interleaved(results: Results, case: str, contenders: Sequence[Contender], runs: int) -> None:
-    """Measure every contender once, then every one again, and so on; each round starts with another of them."""
+    """Measure all contenders in ``runs`` rounds, and print the case. Each round starts with the next contender."""
     for number in range(runs):
         first = number % len(contenders)
         measured = {}

@@ -1,7 +1,7 @@
-"""The nodes of ``perf/state_soak.py``, and their clients, which record what they ask and what is answered.
+"""The nodes of ``perf/state_soak.py``, and their clients, which record every call and its result.
 
-A key is used for ``ROUND_S`` and never written again. So the history falls into parts that can be judged, and what was
-acknowledged early is still looked for at the end.
+Each key is written during only one round of ``ROUND_S`` seconds. This splits the history into parts that are small
+enough to check, and lets the final read verify writes from early in the test.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ import zmesh
 from harness.runner import Channel, Job, Role, run_on_loop
 from zmesh.state.api.strong_keys import StrongValue, Transaction
 
-# -- the record of each call: a line when it begins, a line when it ends -----------------------------------------------
+# -- the call log, with one line for the start of a call and one for its end -------------------------------------------
 
-# Each process has a file of its own, so what it wrote outlives it. A call without an answer has an unknown outcome.
-# Times are of CLOCK_MONOTONIC, which all processes of a machine share.
+# Each process writes its own file, which survives when the process is killed. A call without an end has an unknown
+# outcome. Times come from CLOCK_MONOTONIC, which all processes of a machine share.
 
 FILES: Final = "calls-*"
 
 
 def now() -> float:
-    """In microseconds: JSON keeps them exactly."""
+    """Return the monotonic time in whole microseconds, which JSON represents exactly."""
     return time.monotonic_ns() // 1000
 
 
-class Called(NamedTuple):
-    """``seen`` are the times at which it was seen to be still so, for a lock."""
+class RecordedCall(NamedTuple):
+    """One recorded call. For a lock, ``seen`` lists the times at which the client still believed that it held it."""
 
     client: str
     name: str
@@ -49,50 +49,49 @@ class Called(NamedTuple):
     seen: list[float]
 
 
-class Records:
-    """Of one process."""
+class CallLog:
+    """Writes the call log of one process."""
 
     def __init__(self, home: Path, name: str) -> None:
         self._file = os.open(home / FILES.replace("*", name), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         self._numbers = count()
 
     def began(self, client: str, name: str, *arguments: Any) -> int:
-        """Before the call is made; its number here."""
+        """Log a call that is about to be made, and return its number in this log."""
         number = next(self._numbers)
         self._write("began", number, now(), client, name, arguments)
         return number
 
     def ended(self, number: int, result: Any) -> None:
-        """When it has its answer."""
+        """Log the result of a call."""
         self._write("ended", number, now(), result)
 
     def seen(self, number: int, at: float) -> None:
-        """It was still so then."""
+        """Log that the call's lock was still held at the given time."""
         self._write("seen", number, at)
 
     def _write(self, *line: Any) -> None:
         os.write(self._file, json.dumps(line).encode() + b"\n")
 
     def close(self) -> None:
-        """No more of it."""
         os.close(self._file)
 
 
-def calls_in(home: Path) -> Iterator[Called]:
-    """All calls of all processes, each process's in their order."""
+def calls_in(home: Path) -> Iterator[RecordedCall]:
+    """Yield the logged calls of each process in turn."""
     for path in sorted(home.glob(FILES)):
         yield from _calls_of(path)
 
 
-def _calls_of(path: Path) -> Iterator[Called]:
-    found: dict[int, Called] = {}
+def _calls_of(path: Path) -> Iterator[RecordedCall]:
+    found: dict[int, RecordedCall] = {}
     for line in path.read_bytes().splitlines(keepends=True):
         if not line.endswith(b"\n"):
-            break  # its process was killed in the midst of it
+            break  # The process was killed while it wrote this line.
         what, number, at, *rest = json.loads(line)
         if what == "began":
             client, name, arguments = rest
-            found[number] = Called(client, name, arguments, at, None, None, [])
+            found[number] = RecordedCall(client, name, arguments, at, None, None, [])
         elif what == "ended":
             found[number] = found[number]._replace(ended_at=at, result=rest[0])
         else:
@@ -100,35 +99,36 @@ def _calls_of(path: Path) -> Iterator[Called]:
     yield from found.values()
 
 
-# -- a number in a file, guarded by a lock and its fencing tokens ------------------------------------------------------
+# -- a counter that is protected by a lock and its fencing tokens ------------------------------------------------------
 
-# The file refuses a token older than the newest that it has seen. The holder of the lock reads the number, then writes
-# it plus one. Two who held the lock at once would write the same number; a writer that was refused has changed nothing.
+# The counter rejects any token older than the newest that it has seen. The lock's holder reads the counter, and then
+# writes that value plus one. Two simultaneous holders would write the same value, whereas a rejected write has no
+# effect.
 
-AGAIN_S: Final = 0.002  # whoever has the file to itself may be stopped: the others' loops go on
+AGAIN_S: Final = 0.002  # The file lock is polled, because its holder may be suspended.
 _RECORD: Final = struct.Struct(">QQ?")
 
 
 class Step(NamedTuple):
-    """One access that was let in."""
+    """One read or write that the counter accepted."""
 
     token: int
     number: int
     is_write: bool
 
 
-class Guarded:
-    """Used by many processes; a line that is there outlives them."""
+class FencedCounter:
+    """A counter in an append-only file that all processes share, and that survives their crashes."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
 
     async def read(self, token: int) -> int | None:
-        """The number; None: refused."""
+        """Return the counter's value, or None if the token is stale."""
         return await self._step(token, None)
 
     async def write(self, token: int, number: int) -> int | None:
-        """Replace the number; None: refused."""
+        """Set and return the counter's value, or return None if the token is stale."""
         return await self._step(token, number)
 
     async def _step(self, token: int, number: int | None) -> int | None:
@@ -151,41 +151,41 @@ class Guarded:
             fcntl.flock(self._file, fcntl.LOCK_UN)
 
     def close(self) -> None:
-        """No more of it."""
         os.close(self._file)
 
 
 def steps(path: Path) -> Iterator[Step]:
-    """All that were let in, in order."""
+    """Return the counter's accepted reads and writes, in order."""
     data = path.read_bytes() if path.exists() else b""
     return (Step(*fields) for fields in _RECORD.iter_unpack(data))
 
 
 CLIENTS: Final = 8
 ROUND_S: Final = 5
-KEYS: Final = 4  # of each kind in a round
-PAUSE_S: Final = 0.5  # after a call that has failed: each leaves one whose outcome nobody knows
-THINKING_S: Final = (0.0, 0.02)  # between two calls
+KEYS: Final = 4  # keys per kind and round
+# A client pauses after a failure, to limit the number of calls with an unknown outcome.
+PAUSE_S: Final = 0.5
+THINKING_S: Final = (0.0, 0.02)  # range of the pause between two calls
 HELD_S: Final = (0.0, 0.3)
 LOCK_TTL_S: Final = 2.0
 LOCK_TIMEOUT_S: Final = 10.0
 TIMEOUT_S: Final = 5.0
-PATIENCE_S: Final = 60.0  # at the end, when all nodes serve
-LOOK_S: Final = 0.5
+FINAL_TIMEOUT_S: Final = 60.0  # timeout of the final reads
+POLL_S: Final = 0.5
 VOTERS: Final = 3
-GUARDED, LEADER = "guarded", "leader"  # files in the home
+GUARDED, LEADER = "guarded", "leader"  # file names in the home directory
 QUORUM: Final = zmesh.ConsistencyLevel.QUORUM
 
 
 class _Client:
-    """One after the other it asks for something."""
+    """Makes one random call at a time, and logs it."""
 
-    def __init__(self, network: zmesh.AgentNetwork, name: str, records: Records, guarded: Guarded) -> None:
+    def __init__(self, network: zmesh.AgentNetwork, name: str, records: CallLog, guarded: FencedCounter) -> None:
         self._network, self._state = network, network.state
         self._name, self._records, self._guarded = name, records, guarded
-        self._chance = random.Random(name)  # what is asked need not be secret
+        self._rng = random.Random(name)
         self._written = 0
-        self._seen: dict[str, bytes | None] = {}  # the last value of each key of this round
+        self._seen: dict[str, bytes | None] = {}  # the last key that was used, and its value
         self._work: dict[Callable[[], Awaitable[None]], int] = {
             self._put: 25,
             self._get: 25,
@@ -197,9 +197,9 @@ class _Client:
         }
 
     async def run(self, stop: asyncio.Future[None]) -> None:
-        """Until told to stop."""
+        """Make calls until ``stop`` is done."""
         while not stop.done():
-            (work,) = self._chance.choices(list(self._work), list(self._work.values()))
+            (work,) = self._rng.choices(list(self._work), list(self._work.values()))
             try:
                 await work()
             except zmesh.UsageError:
@@ -208,10 +208,10 @@ class _Client:
                 if isinstance(error, zmesh.InternalError):
                     raise
                 await asyncio.sleep(PAUSE_S)
-            await asyncio.sleep(self._chance.uniform(*THINKING_S))
+            await asyncio.sleep(self._rng.uniform(*THINKING_S))
 
     def _key(self, kind: str) -> str:
-        return f"{kind}{int(time.monotonic()) // ROUND_S}.{self._chance.randrange(KEYS)}"
+        return f"{kind}{int(time.monotonic()) // ROUND_S}.{self._rng.randrange(KEYS)}"
 
     def _value(self) -> str:
         self._written += 1
@@ -249,7 +249,7 @@ class _Client:
     async def _transact(self) -> None:
         """Read two lists, and append to both."""
         this_round, element = int(time.monotonic()) // ROUND_S, self._value()
-        keys = [f"t{this_round}.{number}" for number in self._chance.sample(range(KEYS), 2)]
+        keys = [f"t{this_round}.{number}" for number in self._rng.sample(range(KEYS), 2)]
 
         async def append(transaction: Transaction) -> list[str]:
             lists = [_text(await transaction.get(key)) or "" for key in keys]
@@ -272,7 +272,7 @@ class _Client:
         await self.read_at_quorum(self._key("q"), TIMEOUT_S)
 
     async def read_at_quorum(self, key: str, timeout_s: float) -> None:
-        """What most replicas have."""
+        """Read a key with QUORUM consistency, and log the call."""
         number = self._records.began(self._name, "get", key)
         found = await self._state.get(key, consistency=QUORUM, timeout_s=timeout_s)
         self._records.ended(number, None if found is None else found.data.decode())
@@ -280,30 +280,30 @@ class _Client:
     # -- locks ---------------------------------------------------------------------------------------------------------
 
     async def _use_lock(self) -> None:
-        """Add one to a number, in two steps, for which one needs the lock."""
+        """Increment the fenced counter with a separate read and write, while holding the lock."""
         lock = self._network.coordinator.lock("door", ttl_s=LOCK_TTL_S, timeout_s=LOCK_TIMEOUT_S)
         async with lock:
             number = self._records.began(self._name, "hold", "door", lock.fencing_token)
             if (found := await self._guarded.read(lock.fencing_token)) is None:
                 self._records.ended(number, "refused")
                 return
-            await asyncio.sleep(self._chance.uniform(*HELD_S))
+            await asyncio.sleep(self._rng.uniform(*HELD_S))
             at = now()
             if lock.is_held:
                 self._records.seen(number, at)
-            # One that has lost it tries all the same, as one would that was stopped just now: it must be refused.
+            # Write even if the lock was lost, as a suspended client would. Fencing must reject a stale write.
             written = await self._guarded.write(lock.fencing_token, found + 1)
             self._records.ended(number, "refused" if written is None else "written")
 
-    # -- the end -------------------------------------------------------------------------------------------------------
+    # -- the final reads -----------------------------------------------------------------------------------------------
 
     async def read_all(self, quorum_keys: Sequence[str]) -> None:
-        """Everything that there is, once no faults come any more."""
+        """Read all keys after the faults have ended."""
         number = self._records.began(self._name, "all")
-        found = await self._state.strong_items(timeout_s=PATIENCE_S)
+        found = await self._state.strong_items(timeout_s=FINAL_TIMEOUT_S)
         self._records.ended(number, {key: value.decode() for key, value in found.items()})
         for key in quorum_keys:
-            await self.read_at_quorum(key, PATIENCE_S)
+            await self.read_at_quorum(key, FINAL_TIMEOUT_S)
 
 
 def _text(value: bytes | None) -> str | None:
@@ -314,7 +314,7 @@ def _text(value: bytes | None) -> str | None:
 
 
 def serve(channel: Channel, job: Job) -> None:
-    """One life of a node and of its share of the clients; ``job.count`` is the number of the life."""
+    """Run a node and its share of the clients. ``job.count`` is the number of times that it has been restarted."""
     run_on_loop(job.loop, _serve(channel, job))
 
 
@@ -328,7 +328,7 @@ async def _serve(channel: Channel, job: Job) -> None:
         bootstrap=tuple(address for address in job.address.split() if address != job.listen),
         mdns=False,
     )
-    records, guarded = Records(home, f"{job.number}-{job.count}"), Guarded(home / GUARDED)
+    records, guarded = CallLog(home, f"{job.number}-{job.count}"), FencedCounter(home / GUARDED)
     async with zmesh.AgentNetwork(config) as network:
         channel.tell(joined=1)
         make = partial(_Client, network, records=records, guarded=guarded)
@@ -347,15 +347,15 @@ async def _serve(channel: Channel, job: Job) -> None:
 
 
 async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
-    """For whoever wants to kill it, once the group has all its voters."""
+    """While this node leads a complete Raft group, write its name to ``path``, so that faults can target it."""
     while True:
         with suppress(zmesh.NetworkError):
-            status = await network.state.strong_status(timeout_s=LOOK_S)
+            status = await network.state.strong_status(timeout_s=POLL_S)
             if status.role == "leader" and status.node_id == network.node_id and len(status.voters) == VOTERS:
                 beside = path.with_name(f"{path.name}-{os.getpid()}")
                 beside.write_text(status.node_id)
                 beside.replace(path)
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 ROLES: dict[str, Role] = {

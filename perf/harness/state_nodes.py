@@ -1,7 +1,7 @@
-"""The nodes of ``perf/state.py``: each a process with the default settings, all with one directory of keys.
+"""The nodes of ``perf/state.py``, which are processes with default settings and a shared home directory.
 
-Three of them vote on the Raft store. When all know that, they agree on which of them is measured: the leader, a
-follower, or a fourth process that has no part in the store.
+Three nodes are Raft voters. The measured clients run on the leader, on a follower, or in a fourth process that has no
+replica.
 """
 
 from __future__ import annotations
@@ -28,16 +28,18 @@ from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
 
 VOTERS = 3
-PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"  # where clients are: a job's pattern
+# ``Job.pattern`` selects one of these locations for the clients.
+PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"
 POLL_S = 0.02
-BEHIND = 100  # entries that are under way
+# A voter counts as ready if it has fewer uncommitted entries than this.
+MAX_UNCOMMITTED = 100
 TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
 Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def node(main: Side) -> Role:
-    """Make a role of a coroutine that is given a joined network."""
+    """Turn a coroutine function that takes a joined network into a role."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -53,26 +55,26 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
         await main(network, channel, job)
 
 
-# -- what a node knows of the group ------------------------------------------------------------------------------------
+# -- waiting for the Raft group ----------------------------------------------------------------------------------------
 
 
-def own_member() -> RaftReplica | None:
-    """This process's part in the Raft store."""
+def own_replica() -> RaftReplica | None:
+    """Return this process's Raft replica, if it has one."""
     return next((found for found in gc.get_objects() if isinstance(found, RaftReplica)), None)
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait for something that nobody tells of."""
+    """Poll a condition for which there is no event."""
     async with asyncio.timeout(START_S):
-        while not condition():  # noqa: ASYNC110  # as it says
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 
 
 async def voting() -> RaftReplica:
-    """Wait until this process is one of three voters that have a leader, and knows nearly all that they have."""
-    await until(own_member)
-    member = own_member()
-    assert member is not None  # it stays
+    """Wait until this process's replica sees three voters and a leader, and has nearly caught up."""
+    await until(own_replica)
+    member = own_replica()
+    assert member is not None  # A replica is never removed here.
     await until(lambda: _is_complete(member.status()))
     return member
 
@@ -80,13 +82,14 @@ async def voting() -> RaftReplica:
 def _is_complete(status: RaftStatus) -> bool:
     configuration, behind = status.configuration, status.last_index - status.commit
     is_whole = len(configuration.voters) == VOTERS and not configuration.is_joint
-    return is_whole and status.leader != "" and behind < BEHIND
+    return is_whole and status.leader != "" and behind < MAX_UNCOMMITTED
 
 
-async def asks(network: zmesh.AgentNetwork, job: Job) -> bool:
-    """Whether the clients are on this node. Returns when the store is ready for them, as far as this node knows."""
+async def hosts_clients(network: zmesh.AgentNetwork, job: Job) -> bool:
+    """Wait until the Raft store is ready, and return whether the clients should run on this node."""
     if job.number in (0, VOTERS):
-        await network.state.strong("wanted", timeout_s=START_S).put(b"")  # else nobody begins it
+        # The Raft store starts only when it is first used.
+        await network.state.strong("wanted", timeout_s=START_S).put(b"")
     if job.number == VOTERS:
         return True
     status = (await voting()).status()
@@ -94,12 +97,12 @@ async def asks(network: zmesh.AgentNetwork, job: Job) -> bool:
     return network.node_id == {LEADER: status.leader, FOLLOWER: followers[0]}.get(job.pattern)
 
 
-# -- the script's end --------------------------------------------------------------------------------------------------
+# -- controlling the nodes from the script -----------------------------------------------------------------------------
 
 
 @dataclass
 class Group:
-    """Three processes, or four where the clients are outside; ``home`` is theirs alone."""
+    """The node processes of one run: by default three voters, and a fourth process if the clients are outside."""
 
     job: Job
     processes: list[Process]
@@ -107,7 +110,7 @@ class Group:
     @classmethod
     @contextlib.contextmanager
     def of(cls, job: Job, size: int = 0) -> Iterator[Group]:
-        """Start them, and kill them at the end: nothing of them is wanted any more."""
+        """Start the nodes in a temporary home directory, and kill them when the block ends."""
         with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, contextlib.ExitStack() as stack:
             group = cls(job.at_home(home), [])
             stack.callback(group.kill)
@@ -116,7 +119,7 @@ class Group:
             yield group
 
     def start(self, number: int, role: str = "") -> Process:
-        """One process, which has joined."""
+        """Start one node, and wait until it has joined."""
         process = Process(replace(self.job.numbered(number), role=role or self.job.role))
         try:
             process.ask()
@@ -126,28 +129,27 @@ class Group:
         return process
 
     def restart(self, number: int) -> None:
-        """One that has been killed, with the files that it had."""
+        """Restart a killed node with its existing files."""
         _end(self.processes[number])
         self.processes[number] = self.start(number)
 
     def kill(self) -> None:
-        """All that run."""
         for process in self.processes:
             _end(process)
 
     def asking(self) -> Process:
-        """Who has the clients, when all are ready."""
+        """Wait until all nodes are ready, and return the process that runs the clients."""
         asked = [process.ask() for process in self.processes]
-        return next(process for process, said in zip(self.processes, asked, strict=True) if said["asks"])
+        return next(process for process, report in zip(self.processes, asked, strict=True) if report["hosts_clients"])
 
     def run(self) -> dict[str, float]:
-        """Let the clients begin; what they say at the end, with the CPU time that all have used for it."""
+        """Run the clients, and return their report together with the CPU time of all processes."""
         asking = self.asking()
         before_ns = cpu_ns(process.pid for process in self.processes)
         asking.tell()
-        said = asking.ask(RUN_S)
+        report = asking.ask(RUN_S)
         used_ns = cpu_ns(process.pid for process in self.processes) - before_ns
-        return {**said, "all_cpu_us": used_ns / 1000}
+        return {**report, "all_cpu_us": used_ns / 1000}
 
 
 def _end(process: Process) -> None:
@@ -156,7 +158,7 @@ def _end(process: Process) -> None:
 
 
 def cpu_ns(pids: Iterable[int]) -> int:
-    """What processes have used up to now, to some hundredths of a second."""
+    """Return the total CPU time of the processes, with the resolution of a clock tick."""
     return sum(_cpu_ticks(pid) for pid in pids) * TICK_NS
 
 
@@ -165,15 +167,15 @@ def _cpu_ticks(pid: int) -> int:
     return int(fields[11]) + int(fields[12])
 
 
-# -- strong values: write, read, be killed -----------------------------------------------------------------------------
+# -- reading and writing the Raft store --------------------------------------------------------------------------------
 
-KEY = "log"  # as the rivals: one key
+KEY = "log"  # All systems write a single key.
 
 Operation = Callable[[], Awaitable[object]]
 
 
 async def _repeat(operation: Operation, count: int) -> int:
-    """So often; how often it was answered."""
+    """Run the operation ``count`` times, and return how often it succeeded."""
     done = 0
     for _ in range(count):
         try:
@@ -184,49 +186,49 @@ async def _repeat(operation: Operation, count: int) -> int:
     return done
 
 
-async def crowd(operation: Operation, job: Job, count: int) -> tuple[int, float]:
-    """``in_flight`` tasks share the work; how many were answered, and in how many seconds."""
+async def run_concurrently(operation: Operation, job: Job, count: int) -> tuple[int, float]:
+    """Divide ``count`` operations among ``job.in_flight`` tasks. Return the successes and the elapsed seconds."""
     started = time.monotonic()
     done = sum(await asyncio.gather(*(_repeat(operation, share) for share in job.shares(count))))
     return done, time.monotonic() - started
 
 
 def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
-    """A write, to be made again and again."""
+    """Return an operation that writes ``job.size`` bytes to the Raft store."""
     value, data = network.state.strong(KEY), bytes(job.size)
     return lambda: value.put(data)
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Whether this node is to go on and ask; the others serve until they are killed."""
-    is_asking = await asks(network, job)
-    channel.tell(asks=is_asking)
+    """Report whether this node runs the clients, and wait for the signal to start, which only that node gets."""
+    is_asking = await hosts_clients(network, job)
+    channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
     return is_asking
 
 
 @node
 async def write(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Many writes at a time."""
+    """Measure concurrent writes."""
     if await _takes_part(network, channel, job):
         put = writing(network, job)
-        await crowd(put, job, job.warmup)
-        async with timed(network, job.way) as watch:
-            done, elapsed_s = await crowd(put, job, job.count)
+        await run_concurrently(put, job, job.warmup)
+        async with timed(network, job.transport) as watch:
+            done, elapsed_s = await run_concurrently(put, job, job.count)
         channel.tell(done=done, elapsed_s=elapsed_s, **watch.values())
         await channel.wait_async()
 
 
 @node
 async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Many reads at a time, and a fifth as many writes before them."""
+    """Measure concurrent reads, after a fifth as many writes for comparison."""
     if await _takes_part(network, channel, job):
         put, value = writing(network, job), network.state.strong(KEY)
-        await crowd(put, job, job.warmup)
-        written, writing_s = await crowd(put, job, max(job.in_flight, job.count // 5))
-        await crowd(value.get, job, job.warmup)
-        async with timed(network, job.way) as watch:
-            done, elapsed_s = await crowd(value.get, job, job.count)
+        await run_concurrently(put, job, job.warmup)
+        written, writing_s = await run_concurrently(put, job, max(job.in_flight, job.count // 5))
+        await run_concurrently(value.get, job, job.warmup)
+        async with timed(network, job.transport) as watch:
+            done, elapsed_s = await run_concurrently(value.get, job, job.count)
         writes_per_second = written / writing_s
         channel.tell(done=done, elapsed_s=elapsed_s, writes_per_second=writes_per_second, **watch.values())
         await channel.wait_async()
@@ -234,12 +236,12 @@ async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @node
 async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """One write at a time."""
+    """Measure the latency of one write at a time."""
     if await _takes_part(network, channel, job):
         put = writing(network, job)
         await _repeat(put, job.warmup)
         samples_ns = []
-        async with timed(network, job.way):
+        async with timed(network, job.transport):
             for _ in range(job.count):
                 started = time.monotonic_ns()
                 await put()
@@ -248,12 +250,12 @@ async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
         await channel.wait_async()
 
 
-# -- leaders that are killed -------------------------------------------------------------------------------------------
+# -- leader failover ---------------------------------------------------------------------------------------------------
 
 
 @node
-async def mortal(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
-    """Says when asked, once all three are well, whether it leads."""
+async def report_leadership(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
+    """On each request from the script, wait for a healthy Raft group, and report whether this node is its leader."""
     while True:
         await channel.wait_async()
         status = (await voting()).status()
@@ -261,8 +263,11 @@ async def mortal(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> No
 
 
 @node
-async def persistent(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Writes one after the other. When asked: the longest time without a success, up to one that begins from now on."""
+async def write_continuously(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Write continuously, and on request report the longest gap between successes since the last report.
+
+    The report waits for a write that began after the request, so it includes an outage that is in progress.
+    """
     value = network.state.strong(KEY, timeout_s=START_S)
     await value.put(b"")
     successes = [time.monotonic_ns()]
@@ -281,18 +286,19 @@ async def persistent(network: zmesh.AgentNetwork, channel: Channel, job: Job) ->
             go = asyncio.ensure_future(channel.wait_async())
 
 
-# -- counters, registers and other values that converge ----------------------------------------------------------------
+# -- CRDTs -------------------------------------------------------------------------------------------------------------
 
 SHARED_KEY, KEYS, LATER = "shared", "key/", "later/"
-BETWEEN_S = 0.005  # two changes of a key: so that each is seen
+# The pause between changes lets watchers see each change separately.
+BETWEEN_S = 0.005
 DIFFERING = 10  # keys that one side lacks
-BATCH = 1000  # writes between two looks at what else there is to do
-PUTS = 10  # in a transaction, where many strong keys are wanted
+BATCH = 1000  # writes between two waits for the disk
+PUTS = 10  # writes per transaction when filling the Raft store
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 async def _until_there(network: zmesh.AgentNetwork, prefix: str, count: int) -> None:
-    """Wait until this node has so many keys."""
+    """Wait until this node has ``count`` keys with the prefix."""
     seen: dict[str, None] = {}
     async with aclosing(network.state.watch(prefix)) as keys:
         async for key in keys:
@@ -302,17 +308,17 @@ async def _until_there(network: zmesh.AgentNetwork, prefix: str, count: int) -> 
 
 
 async def _until_nodes(network: zmesh.AgentNetwork, count: int) -> None:
-    """Wait until the registry has so many that are there."""
+    """Wait until exactly ``count`` nodes are active."""
     await until(lambda: len(network.registry.nodes(zmesh.NodeStatus.ACTIVE)) == count)
 
 
 @node
 async def count(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The first node counts, the others hold copies of it."""
+    """Increment a counter on the first node, while the other nodes replicate it."""
     counter = network.state.counter(SHARED_KEY)
     await _until_nodes(network, VOTERS)
     await counter.value()
-    channel.tell(asks=job.number == 0)
+    channel.tell(hosts_clients=job.number == 0)
     await channel.wait_async()
     for _ in range(job.warmup):
         await counter.add()
@@ -327,11 +333,11 @@ async def count(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 @node
 async def spread(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """The first node changes a key again and again; the others say when they had each change."""
+    """Change a register repeatedly on the first node. The other nodes report when they saw each change."""
     register = network.state.register(SHARED_KEY)
     await _until_nodes(network, VOTERS)
     await register.value()
-    channel.tell(asks=job.number == 0)
+    channel.tell(hosts_clients=job.number == 0)
     if job.number == 0:
         await channel.wait_async()
         changed_ns = []
@@ -355,12 +361,12 @@ def _as_text(times_ns: list[int]) -> str:
     return " ".join(map(str, times_ns))
 
 
-# -- two copies that were apart ----------------------------------------------------------------------------------------
+# -- resynchronization after an outage ---------------------------------------------------------------------------------
 
 
 @node
 async def write_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Writes many keys, and more when the other node is taken for dead; says how many bytes go to and fro then."""
+    """Write many keys, and a few more while the peer is considered dead. Report the traffic of catching it up."""
     await _until_nodes(network, 2)
     for number in range(job.count):
         await network.state.register(f"{KEYS}{number}").set(number)
@@ -388,7 +394,7 @@ def _bytes(network: zmesh.AgentNetwork) -> int:
 
 @node
 async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Has a copy of all; is stopped; says when it has the rest."""
+    """Replicate the initial keys, and report when the keys that were written during the suspension have arrived."""
     await _until_there(network, KEYS, job.count)
     channel.tell(has=1)
     await _until_there(network, LATER, DIFFERING)
@@ -401,7 +407,7 @@ async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
 
 @node
 async def fill(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """How much greater the process is with so many keys in one of the stores."""
+    """Write ``job.count`` keys to the store that ``job.pattern`` names, and report the memory growth per key."""
     write = _fill_strong if job.pattern == "strong" else _fill_weak
     await write(network, job, 0, BATCH)
     before = _resident_bytes()
@@ -426,8 +432,8 @@ async def _fill_strong(network: zmesh.AgentNetwork, job: Job, first: int, end: i
 
         await network.state.transact(write, timeout_s=START_S)
 
-    for crowd in range(first, end, BATCH):
-        await asyncio.gather(*(put(at) for at in range(crowd, min(end, crowd + BATCH), PUTS)))
+    for batch in range(first, end, BATCH):
+        await asyncio.gather(*(put(at) for at in range(batch, min(end, batch + BATCH), PUTS)))
 
 
 def _resident_bytes() -> int:
@@ -439,8 +445,8 @@ ROLES: dict[str, Role] = {
     "state.write": write,
     "state.read": read,
     "state.write_one": write_one,
-    "state.mortal": mortal,
-    "state.persistent": persistent,
+    "state.mortal": report_leadership,
+    "state.persistent": write_continuously,
     "state.count": count,
     "state.spread": spread,
     "state.write_apart": write_apart,

@@ -28,7 +28,7 @@ from harness.runner import (
 
 WIDTH = 100
 NOISY_SPREAD = 0.3  # (maximum - minimum) / median, above which a result is marked
-TRANSPORTS = {UNIX: "Unix socket", TLS: "TLS", CURVE: "CURVE", "": "Unix socket"}
+TRANSPORT_NAMES = {UNIX: "Unix socket", TLS: "TLS", CURVE: "CURVE", "": "Unix socket"}
 HEADINGS = {
     "messages_per_second": "messages/s",
     "requests_per_second": "requests/s",
@@ -59,7 +59,7 @@ class Workload:
     """One case, and the systems that run it."""
 
     case: str  # for --case and JSON
-    label: str  # for people
+    label: str  # for tables and charts
     table: Table
     contenders: Sequence[Contender]
 
@@ -98,7 +98,7 @@ class ProgressLine:
 
     def start_run(self, case: str, contender: Contender) -> None:
         self._started += 1
-        line = f"[{self._started}/{self._total}] {case}, {contender.system} {contender.way}".rstrip()
+        line = f"[{self._started}/{self._total}] {case}, {contender.system} {contender.transport}".rstrip()
         if sys.stderr.isatty():
             line = line[: shutil.get_terminal_size().columns - 1]
             print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
@@ -170,8 +170,8 @@ class Summary(Results):
 
     def _print_row(self, label: str, workload: Workload, ours: Contender) -> None:
         table = workload.table
-        rows = [self._figure(workload, ours, metric) for metric in table.metrics]
-        baselines = [self._figure(workload, each) for each in self._baselines(workload, ours)]
+        rows = [self._result(workload, ours, metric) for metric in table.metrics]
+        baselines = [self._result(workload, each) for each in self._baselines(workload, ours)]
         comparisons = [f"{self._cell(each):>13} {_verdict(rows[0].value, each.value, table)}" for each in baselines]
         self._print_line(label, self._transport(ours), [self._cell(row) for row in rows], comparisons)
 
@@ -187,10 +187,10 @@ class Summary(Results):
         return format_number(row.value) + ("*" if is_noisy else " ")
 
     def _transport(self, contender: Contender) -> str:
-        name = TRANSPORTS[contender.way]
+        name = TRANSPORT_NAMES[contender.transport]
         return f"{name}, {contender.loop}" if self._options.loop == "both" and contender.loop else name
 
-    def _figure(self, workload: Workload, contender: Contender, metric: str = "") -> Row:
+    def _result(self, workload: Workload, contender: Contender, metric: str = "") -> Row:
         key = (contender.system, contender.variant, metric or workload.table.metrics[0])
         return next(row for row in self.figure_rows(workload.case) if (row.system, row.variant, row.metric) == key)
 
@@ -199,7 +199,7 @@ class Summary(Results):
         rivals = [each for each in workload.contenders if each.is_rival_of(ours) and not each.is_detail]
         fastest = min if workload.table.lower_is_better else max
         groups = ([each for each in rivals if not each.loop], [each for each in rivals if each.loop])
-        return [fastest(group, key=lambda each: self._figure(workload, each).value) for group in groups if group]
+        return [fastest(group, key=lambda each: self._result(workload, each).value) for group in groups if group]
 
     def _explain(self, explanation: str) -> None:
         if self._options.details:
@@ -236,30 +236,30 @@ class Summary(Results):
                 yield chart.Panel(title, list(self._bars(workload)))
 
     def _panels_without_baseline(self, table: Table, workloads: list[Workload]) -> Iterator[chart.Panel]:
-        """Percentiles of one case share a panel. Otherwise, each metric has one that compares the cases."""
+        """Draw the percentiles of a single case in one panel. Otherwise, draw one panel per metric."""
         first = workloads[0]
         ours = first.contenders[0]
         title = f"{_title(table)}: {self._options.peer or 'this machine'}, {self._transport(ours)}"
         if len(workloads) == 1 and all(metric.endswith("_us") for metric in table.metrics):
-            bars = [chart.Bar(HEADINGS[metric], self._figure(first, ours, metric).value) for metric in table.metrics]
+            bars = [chart.Bar(HEADINGS[metric], self._result(first, ours, metric).value) for metric in table.metrics]
             yield chart.Panel(f"{title}, {first.label}", bars)
             return
         for metric in table.metrics:
-            bars = [chart.Bar(each.label, self._figure(each, each.contenders[0], metric).value) for each in workloads]
+            bars = [chart.Bar(each.label, self._result(each, each.contenders[0], metric).value) for each in workloads]
             yield chart.Panel(f"{title}, {HEADINGS[metric]}", bars)
 
     def _bars(self, workload: Workload) -> Iterator[chart.Bar]:
         for baselines, group in groupby(_ours(workload), lambda ours: self._baselines(workload, ours)):
             for ours in group:
-                yield chart.Bar(f"zmesh, {self._transport(ours)}", self._figure(workload, ours).value)
+                yield chart.Bar(f"zmesh, {self._transport(ours)}", self._result(workload, ours).value)
             for baseline in baselines:
                 label = f"{_baseline_name(workload.table, baseline)}, {self._transport(baseline)}"
-                yield chart.Bar(label, self._figure(workload, baseline).value, is_baseline=True)
+                yield chart.Bar(label, self._result(workload, baseline).value, is_baseline=True)
 
 
 def _ours(workload: Workload) -> list[Contender]:
     """The contenders of zmesh, with the default transports before TLS."""
-    return sorted((each for each in workload.contenders if each.system == OURS), key=lambda each: each.way == TLS)
+    return sorted((each for each in workload.contenders if each.system == OURS), key=lambda each: each.transport == TLS)
 
 
 def _title(table: Table) -> str:

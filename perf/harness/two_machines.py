@@ -43,14 +43,15 @@ from harness.summary import Summary, Table, Workload, size_label
 SINK = "perf.sink"
 ECHO = "perf.echo"
 FAN_OUT = "perf.fan-out"  # the topic, and the capability of the agent that starts subscribers
-DURATION_S = 2.0  # of a run with --scale 1
+DURATION_S = 2.0  # length of a run with --scale 1
 DISCOVERY_S = 15.0
 UPGRADE_S = 5.0  # a link may start on ZeroMQ, and move to TLS when both nodes have made their certificates
-BURST_BYTES = 16_384  # sent between two readings of the clock
+BURST_BYTES = 16_384  # bytes sent between two checks of the time limit
 POLL_S = 0.05
-MAX_SUBSCRIBERS = 32  # each is a process on the server's machine
-MAX_FAN_OUT_S = 86_400.0  # the stream that keeps them running is idle during all runs
-MARKER_BYTES = 8  # of the message that ends a fan-out run
+MAX_SUBSCRIBERS = 32  # Each subscriber is a process on the server's machine.
+# This is the idle timeout of the stream that keeps the subscribers alive. That stream is idle during all runs.
+MAX_FAN_OUT_S = 86_400.0
+MARKER_BYTES = 8  # size of the message that ends a fan-out run
 CONNECTIONS = {"unix": UNIX, "tls": TLS}
 
 
@@ -68,7 +69,8 @@ class RemoteCase(NamedTuple):
     case: str
     size: int
     table: Table
-    measure: Callable[[Target, bytes, float], Awaitable[Measured]]  # with the payload, and the duration in seconds
+    # The arguments are the target, the payload, and the duration in seconds.
+    measure: Callable[[Target, bytes, float], Awaitable[Measured]]
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -79,7 +81,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -> bool:
-    """Whether the options ask for two machines. Exits if one of the others would have no effect then."""
+    """Return whether ``--serve`` or ``--peer`` was given. Exit if another option conflicts with it."""
     if not options.serve and options.peer is None:
         return False
     side = "--serve" if options.serve else "--peer"
@@ -186,11 +188,11 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
         try:
             target = runner.run(_connect(network, options.peer))
             peer = runner.run(_node_info(network, target))
-            way = CONNECTIONS.get(peer.connection, CURVE)
+            transport = CONNECTIONS.get(peer.connection, CURVE)
             if subscribers:
                 # The subscribers run for as long as the stream is open.
                 target, _stream = runner.run(_start_subscribers(network, target, subscribers))
-                way = UNIX if way == UNIX else CURVE
+                transport = UNIX if transport == UNIX else CURVE
 
             def measure(case: RemoteCase) -> Measured:
                 measured = runner.run(_run_once(case, target, DURATION_S * options.scale))
@@ -201,7 +203,7 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
 
             workloads = []
             for case in cases:
-                contender = Contender(OURS, f"{way},acked,{loop}", partial(measure, case), loop, way)
+                contender = Contender(OURS, f"{transport},acked,{loop}", partial(measure, case), loop, transport)
                 workloads.append(Workload(case.case, size_label(case.size), case.table, [contender]))
             path = f"through the relay {peer.relay}" if peer.relay else f"at {peer.address}"
             return summary.run(workloads, f"Measured from this machine to {peer.node_id} {path}.")
@@ -325,12 +327,12 @@ def _throughput(sent: int, received: int, payload: bytes, elapsed_s: float) -> M
 
 
 async def round_trips(target: Target, payload: bytes, duration_s: float) -> Measured:
-    """One request at a time."""
+    """Measure the latency of one request at a time."""
     return latency_values(await _request_until(target, payload, time.monotonic_ns() + duration_s * 1e9))
 
 
 async def concurrent_requests(in_flight: int, target: Target, payload: bytes, duration_s: float) -> Measured:
-    """``in_flight`` tasks that each make one request at a time."""
+    """Measure the throughput of ``in_flight`` tasks that each make one request at a time."""
     started_ns = time.monotonic_ns()
     end_ns = started_ns + duration_s * 1e9
     samples = await asyncio.gather(*(_request_until(target, payload, end_ns) for _ in range(in_flight)))

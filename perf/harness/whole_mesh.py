@@ -1,7 +1,7 @@
-"""A mesh of whole nodes on loopback, for ``whole_nodes.py``: each an ``AgentNetwork`` with its own keys and an agent.
+"""The mesh of ``whole_nodes.py``, in which each node is an ``AgentNetwork`` with its own keys and one agent.
 
-The processes are forked from the script, so they have imported zmesh already. Each runs its nodes on one event loop,
-and carries out orders: an order is an async function of this module or the script, which gets the process's ``Host``.
+The processes are forked from the script, so they have already imported zmesh. Each runs its nodes on one event loop,
+and executes the script's commands. A command is a coroutine function that takes the process's ``Host``.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from harness.runner import SideFailed
 from zmesh.node.real_environment import take_identity
 from zmesh.state.lazy_start import load_state
 
-PATIENCE_S: Final = 600.0  # for one order
+TIMEOUT_S: Final = 600.0  # timeout of one command
 ENROLLED_AT_ONCE: Final = 4  # processes
 HEARD: Final = b"to all"
 
-Order = Callable[..., Awaitable[Any]]
+Command = Callable[..., Awaitable[Any]]
 
 
 class Host:
@@ -78,12 +78,12 @@ async def _serve(pipe: Connection, numbers: Sequence[int], home: Path, settings:
         await asked.wait()
         loop.remove_reader(pipe.fileno())
         asked.clear()
-        order, arguments = pipe.recv()
-        pipe.send(await order(host, *arguments))
+        command, arguments = pipe.recv()
+        pipe.send(await command(host, *arguments))
 
 
 class WholeMesh:
-    """The processes of a mesh. The first has only the founder, and the last only one node, which can be killed."""
+    """The processes of a mesh. Node 0 has its own process, and so does the last node, which can be killed alone."""
 
     def __init__(self, nodes: int) -> None:
         self.nodes = nodes
@@ -98,7 +98,8 @@ class WholeMesh:
         try:
             for pipe in (ours, *self.pipes.values()):
                 pipe.close()
-            if len(numbers) > 1:  # as docs/reference/networking.md advises for many nodes in one process
+            # docs/reference/networking.md recommends these settings for many nodes in one process.
+            if len(numbers) > 1:
                 sys.setswitchinterval(0.2)
                 gc.set_threshold(100_000)
             zmesh.run(_serve(theirs, numbers, home, settings))
@@ -109,18 +110,18 @@ class WholeMesh:
         finally:
             os._exit(1)
 
-    def ask(self, order: Order, *arguments: object, among: Sequence[int] | None = None) -> list[Any]:
-        """Have all processes, or those ``among``, carry out an order at once. Returns their answers."""
+    def ask(self, command: Command, *arguments: object, among: Sequence[int] | None = None) -> list[Any]:
+        """Run a command concurrently in all processes, or in those listed in ``among``, and return their results."""
         pipes = [self.pipes[pid] for pid in (self.pipes if among is None else among)]
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         try:
             for pipe in pipes:
-                pipe.send((order, arguments))
+                pipe.send((command, arguments))
             if not all(pipe.poll(max(0.0, until - time.monotonic())) for pipe in pipes):
-                raise SideFailed(f"a process has not finished '{order.__name__}' within {PATIENCE_S:g} s")
+                raise SideFailed(f"a process has not finished '{command.__name__}' within {TIMEOUT_S:g} s")
             return [pipe.recv() for pipe in pipes]
         except (EOFError, OSError):
-            raise SideFailed(f"a process has ended during '{order.__name__}'") from None
+            raise SideFailed(f"a process has ended during '{command.__name__}'") from None
 
     def kill(self, pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
@@ -128,7 +129,7 @@ class WholeMesh:
         self.pipes.pop(pid).close()
 
     def cpu_ms(self) -> dict[str, float]:
-        """The processor time so far, of the event loops, of libzmq's threads, and of all threads."""
+        """Return the CPU time so far of the event loops, of libzmq's threads, and of all threads."""
         used: dict[str, float] = defaultdict(float)
         for pid in self.pipes:
             used["all"] += time.clock_gettime_ns(~pid << 3 | 2) / 1e6  # the clock of clock_getcpuclockid(3)
@@ -147,7 +148,7 @@ class WholeMesh:
 
 @contextlib.contextmanager
 def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Iterator[WholeMesh]:
-    """A mesh whose founder runs, and whose other nodes have their keys and have not started."""
+    """Yield a mesh in which node 0 is running, and the other nodes have their keys but have not started."""
     load_state()
     gc.freeze()
     mesh = WholeMesh(nodes)
@@ -164,6 +165,7 @@ def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Itera
             yield mesh
         finally:
             for pid in mesh.pipes:
-                os.kill(pid, signal.SIGKILL)  # all at once, so that none mourns the others
+                # Kill all processes at once, so that none spends time on detecting the others' deaths.
+                os.kill(pid, signal.SIGKILL)
             for pid in list(mesh.pipes):
                 mesh.kill(pid)

@@ -79,7 +79,7 @@ def test_every_case_has_a_reason_ready() -> None:
 
 def test_who_is_compared_can_be_fetched_and_run() -> None:
     fetched = {key: system.package for key, system in SYSTEMS.items() if system.package}
-    assert set(fetched) == set(compare_rivals.LINES)
+    assert set(fetched) == set(compare_rivals.ADAPTERS)
     assert set(fetched.values()) == set(PACKAGES)
 
 

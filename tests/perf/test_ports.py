@@ -11,7 +11,7 @@ from perf.harness.servers import free_port
 from tests.patterns.peers import raw_socket
 
 
-def test_nobody_else_gets_it_and_its_program_does() -> None:
+def test_free_port_is_reserved_until_bound() -> None:
     first = free_port(2)
     for port in (first, first + 1):
         with socket.socket() as other, pytest.raises(OSError, match="in use"):

@@ -1,4 +1,4 @@
-"""The benchmarks run, small, and lose nothing. Their figures are for people to judge."""
+"""Smoke tests: each benchmark runs at a small scale and loses no messages. Its speed is not checked."""
 
 from __future__ import annotations
 
@@ -21,20 +21,26 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 import latency
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 360  # only a run that hangs takes so long
+TIMEOUT_S = 360  # Only a hung script reaches this timeout.
 
 
 def run(script: str, *arguments: object, preset: str = "patient") -> str:
-    """What the script prints."""
+    """Run a script, check that it succeeds, and return its output."""
     command = [sys.executable, str(ROOT / "perf" / script), *map(str, arguments)]
     environment = {**os.environ, "ZMESH_PRESET": preset, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, env=environment)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
+def test_readme_lists_every_script_once() -> None:
+    readme = (ROOT / "perf/README.md").read_text(encoding="utf-8")
+    listed = re.findall(r"\| `(?:python perf/)?(\w+\.py)", readme)
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "perf").glob("*.py"))
+
+
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["--case", "nonsense"], "no case ends in 'nonsense'; there are: request-reply/1, request-reply/1000"),
         (["--runs", "0"], "0 is below 1"),
@@ -47,12 +53,13 @@ def run(script: str, *arguments: object, preset: str = "patient") -> str:
         (["--peer", "beta", "--case", "nonsense"], "no case ends in 'nonsense'"),
     ],
 )
-def test_wrong_arguments_are_refused_at_once(arguments: list[str], told: str, capsys: Any) -> None:
+def test_wrong_arguments_are_refused_at_once(arguments: list[str], message: str, capsys: Any) -> None:
     with pytest.raises(SystemExit) as ended:
         sys.exit(latency.main(arguments))
-    said = capsys.readouterr()
-    assert (ended.value.code, said.out) == (2, "")
-    assert told in said.err
+    output = capsys.readouterr()
+    assert ended.value.code == 2, output.err
+    assert output.out == ""
+    assert message in output.err
 
 
 @pytest.mark.slow
@@ -70,7 +77,7 @@ def test_ctrl_c_ends_a_script_without_a_traceback() -> None:
 
 @pytest.fixture
 def rows_of(tmp_path: Path) -> Any:
-    """Runs a script once and returns its rows."""
+    """Return a function that runs a script once, checks that nothing was lost, and returns its JSON rows."""
 
     def measure(script: str, *arguments: object) -> list[dict[str, Any]]:
         run(script, "--runs", 1, "--json", tmp_path / "rows", *arguments)
@@ -110,14 +117,14 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
 
 
 @pytest.mark.slow
-def test_topics(tmp_path: Path) -> None:
+def test_topics_reports_an_event_rate(tmp_path: Path) -> None:
     small = ("--runs", 1, "--scripts", 2, "--events", 100, "--frames", 2)
     run("topics.py", "--rival", "none", *small, "--json", tmp_path / "values")
     assert json.loads((tmp_path / "values").read_text())["64-byte events per second"]["zmesh"][0] > 0
 
 
 @pytest.mark.slow
-def test_clients(tmp_path: Path) -> None:
+def test_clients_runs_scripts_and_both_kinds_of_client(tmp_path: Path) -> None:
     small = ("--runs", 1, "--scripts", 4, "--calls", 10, "--idle-s", 0.1)
     run("clients.py", "--rival", "none", *small, "--json", tmp_path / "values")
     values = json.loads((tmp_path / "values").read_text())
@@ -126,45 +133,45 @@ def test_clients(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_throughput(rows_of: Any) -> None:
+def test_throughput_compares_a_policy_with_none(rows_of: Any) -> None:
     assert ratios_in(rows_of("throughput.py", "--case", "policy/64", "--scale", 0.001), "messages_per_second")
 
 
 @pytest.mark.usefixtures("internet")
-def test_relay(rows_of: Any) -> None:
+def test_relay_is_compared_with_a_direct_route(rows_of: Any) -> None:
     assert ratios_in(rows_of("relay.py", "--case", "its-relay", "--scale", 0.001), "p50_us") == {"relayed / direct"}
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("internet")
-def test_slow_links(rows_of: Any) -> None:
+def test_slow_links_measures_a_long_round_trip(rows_of: Any) -> None:
     assert rows_of("slow_links.py", "--case", "long/64k", "--scale", 0.001)
 
 
 @pytest.mark.slow
-def test_camera(rows_of: Any) -> None:
+def test_newest_delivers_frames_to_the_fast_subscriber(rows_of: Any) -> None:
     rows = rows_of("newest.py", "--case", "awaits", "--scale", 0.04)
     assert next(row["value"] for row in rows if row["metric"] == "fast_got_percent") > 0
 
 
 @pytest.mark.slow
-def test_latency(rows_of: Any) -> None:
+def test_latency_compares_three_transports_with_two_baselines(rows_of: Any) -> None:
     assert len(ratios_in(rows_of("latency.py", "--case", "request-reply/1", "--scale", 0.001), "p50_us")) == 6
 
 
 @pytest.mark.slow
-def test_routing(rows_of: Any) -> None:
+def test_routing_is_compared_with_sending_by_id(rows_of: Any) -> None:
     assert ratios_in(rows_of("routing.py", "--case", "sends/64", "--scale", 0.001), "messages_per_second")
 
 
 @pytest.mark.slow
-def test_request_costs(rows_of: Any) -> None:
+def test_request_costs_measures_the_selected_rows(rows_of: Any) -> None:
     rows = rows_of("request_costs.py", "--scale", 0.001, "--loop", "asyncio", "--row", "capability", "--row", "handler")
     assert any(row["metric"] == "times_by_id" and "capability of 8" in row["variant"] for row in rows)
 
 
 @pytest.mark.slow
-def test_cliffs(rows_of: Any) -> None:
+def test_cliffs_compares_options_with_a_plain_send(rows_of: Any) -> None:
     rows = rows_of("cliffs.py", "--case", "sends/64", "--scale", 0.001, "--row", "ttl_ms", "--row", "one traced")
     assert min(row["value"] for row in rows if row["metric"] == "times_by_id") > 0
 
@@ -181,26 +188,26 @@ def test_cliffs_measures_the_last_release_too(rows_of: Any, tmp_path: Path) -> N
     ("case", "metric"),
     [("cost/1", "times_by_id"), ("actor/1", "times_a_function"), ("plain-def/1", "requests_per_second")],
 )
-def test_typed_functions(rows_of: Any, case: str, metric: str) -> None:
+def test_functions_reports_the_metric_of_each_case(rows_of: Any, case: str, metric: str) -> None:
     rows = rows_of("functions.py", "--case", case, "--rival", "none", "--scale", 0.001, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0
 
 
 @pytest.mark.slow
-def test_streams(rows_of: Any) -> None:
+def test_streams_are_compared_with_sends(rows_of: Any) -> None:
     rows = rows_of("streams.py", "--case", "stream/64", "--loop", "asyncio", "--scale", 0.01)
     assert ratios_in(rows, "messages_per_second")
 
 
 @pytest.mark.slow
-def test_cancelling(rows_of):
+def test_streams_reports_the_cancellation_latency(rows_of):
     rows = rows_of("streams.py", "--case", "cancel/1", "--loop", "asyncio", "--scale", 0.01)
     assert min(row["value"] for row in rows if row["metric"] == "p50_us") > 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("case", "metric"), [("paranoid-pirate/1", "p50_us"), ("espresso/64", "messages_per_second")])
-def test_patterns(rows_of, case, metric):
+def test_patterns_are_compared_with_bare_sockets(rows_of, case, metric):
     assert ratios_in(rows_of("patterns.py", "--case", case, "--scale", 0.01), metric) == {"pattern / bare"}
 
 
@@ -214,31 +221,31 @@ def test_patterns(rows_of, case, metric):
         ("apart", "kib_exchanged"),
     ],
 )
-def test_state(rows_of, case, metric):
+def test_state_reports_the_metric_of_each_case(rows_of, case, metric):
     rows = rows_of("state.py", "--case", case, "--scale", 0.002, "--loop", "uvloop")
     assert {row["metric"]: row["value"] for row in rows}[metric] > 0
 
 
 @pytest.mark.slow
 @pytest.mark.computes
-def test_membership(rows_of: Any) -> None:
+def test_membership_reports_the_failure_detection_time(rows_of: Any) -> None:
     rows = rows_of("membership.py", "--case", "silent-death", "--nodes", 20)
     assert {row["metric"]: row["value"] for row in rows}["max_s"] > 0
 
 
 @pytest.mark.slow
 @pytest.mark.computes
-def test_partitions() -> None:
+def test_partitions_reports_the_recovery_time() -> None:
     assert "4 members, half: median" in run("partitions.py", "--members", 4, "--seeds", 1)
 
 
 @pytest.mark.slow
-def test_the_profile_of_a_message() -> None:
+def test_hot_path_profile_runs_to_its_last_row() -> None:
     assert "whole: first send to last handled" in run("profile_hot_path.py", "--batches", 1, "--count", 100)
 
 
 @pytest.mark.slow
-def test_coordinator(rows_of: Any) -> None:
+def test_coordinator_compares_requests_by_key_and_by_id(rows_of: Any) -> None:
     rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.005, "--loop", "asyncio")
     assert {row["metric"]: row["value"] for row in rows}["times_by_id"] > 0
 
@@ -254,7 +261,7 @@ def test_broadcasts_reach_every_node(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
-def test_durable_messages(rows_of: Any) -> None:
+def test_durable_runs_all_cases_without_loss(rows_of: Any) -> None:
     rows = rows_of("durable.py", "--way", "unix", "--scale", 0.001, "--loop", "uvloop")
     values = {(row["case"], row["metric"]): row["value"] for row in rows}
     assert values["delivered/256", "lost"] == values["handled/256", "lost"] == 0
@@ -264,42 +271,43 @@ def test_durable_messages(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_a_short_soak_loses_nothing() -> None:
-    said = run("durable.py", "--soak", 0.1, preset="lan")  # a patient node waits half a minute for one that has ended
-    assert "| lost | 0 |" in said
-    assert "| doubled | 0 |" in said
+    # With the preset "patient", a node would wait half a minute for a peer that has exited.
+    output = run("durable.py", "--soak", 0.1, preset="lan")
+    assert "| lost | 0 |" in output
+    assert "| applied twice | 0 |" in output
 
 
 @pytest.mark.slow
 def test_a_queue_over_five_nodes_loses_nothing() -> None:
-    """The storms of ``tests/messaging/durable/simulated/test_work_queue.py`` kill nodes, too."""
-    said = run("durable.py", "--queue", 250)
-    assert "| lost | 0 |" in said
-    assert "| doubled | 0 |" in said
+    """This run may end before any kill. ``tests/messaging/durable/simulated/test_work_queue.py`` covers crashes."""
+    output = run("durable.py", "--queue", 250)
+    assert "| lost | 0 |" in output
+    assert "| applied twice | 0 |" in output
 
 
 @pytest.mark.slow
 def test_a_revoked_machine_is_gone_everywhere_within_five_seconds() -> None:
-    said = run("revocation.py", "--machines", 3, "--rounds", 1)
-    most = [int(number.replace(",", "")) for number in re.findall(r"most ([\d,]+) ms", said)]
-    assert len(most) == 2
-    assert max(most) < 5000
+    output = run("revocation.py", "--machines", 3, "--rounds", 1)
+    maxima = [int(number.replace(",", "")) for number in re.findall(r"max ([\d,]+) ms", output)]
+    assert len(maxima) == 2
+    assert max(maxima) < 5000
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["requests/40", "calls/64"])
-def test_gateway(rows_of: Any, case: str) -> None:
+def test_gateway_is_compared_with_its_baseline(rows_of: Any, case: str) -> None:
     rows = rows_of("gateway.py", "--clients", 40, "--case", case, "--scale", 0.01, "--loop", "asyncio")
     assert ratios_in(rows, "requests_per_second")
 
 
 @pytest.mark.slow
-def test_a_group_at_the_gateway(rows_of):
+def test_gateway_delivers_a_topic_despite_stalled_clients(rows_of):
     rows = rows_of("gateway.py", "--clients", 40, "--case", "group/40", "--scale", 0.05, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == "messages_per_second") > 0
 
 
 @pytest.mark.slow
-def test_whole_nodes(rows_of: Any) -> None:
+def test_whole_nodes_removes_no_healthy_node(rows_of: Any) -> None:
     rows = rows_of("whole_nodes.py", "--case", "thousand", "--nodes", 4)
     assert {row["metric"]: row["value"] for row in rows}["healthy_removed"] == 0
 
@@ -315,28 +323,28 @@ def test_whole_nodes(rows_of: Any) -> None:
         ("tenfold/gather", "cpu_us_per_step"),
         ("killed/dispatcher", "took_s"),
         ("output", "p99_us"),
+        ("copies", "copies_per_link"),
+        ("memory/queue", "worker_megabytes"),
+        ("memory/stored", "store_megabytes"),
     ],
 )
-def test_jobs(rows_of, case, metric):
+def test_jobs_reports_the_metric_of_each_case(rows_of, case, metric):
     rows = rows_of("jobs.py", "--case", case, "--rival", "none", "--scale", 0.001)
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0
 
 
 @pytest.mark.slow
-def test_idle(tmp_path: Path) -> None:
-    run(
-        "idle.py",
-        "--workers",
-        2,
-        "--functions",
-        "plain",
-        "--settle",
-        0.1,
-        "--seconds",
-        1.5,
-        "--json",
-        tmp_path / "rows",
-    )
+def test_jobs_measures_workers_under_every_load(rows_of: Any) -> None:
+    """The values are not checked: they exclude an estimate of the idle cost, so a tiny run can give negative ones."""
+    rows = rows_of("jobs.py", "--case", "workers", "--rival", "none", "--scale", 0.001)
+    cases = {row["case"] for row in rows if row["metric"] == "failed_claims_per_job"}
+    assert cases == {"burst/workers", "backlog/workers", "trickle/workers", "limited/workers"}
+
+
+@pytest.mark.slow
+def test_idle_measures_a_node_with_workers(tmp_path: Path) -> None:
+    small = ("--workers", 2, "--functions", "plain", "--settle", 0.1, "--seconds", 1.5)
+    run("idle.py", *small, "--json", tmp_path / "rows")
     (row,) = json.loads((tmp_path / "rows").read_text())
     assert row["workers"] == 2
     assert row["start_cpu_s"] > 0

@@ -21,11 +21,16 @@ from throughput import ONE_WAY_TABLE
 Report = Callable[..., tuple[list[str], str]]
 
 
-def contender(system: str, way: str, *values: float, lost: int = 0, loop: str = "asyncio") -> Contender:
+def contender(system: str, transport: str, *values: float, lost: int = 0, loop: str = "asyncio") -> Contender:
     metrics = (*ONE_WAY_TABLE.metrics, *ROUND_TRIP_TABLE.metrics)
     runs = cycle([dict.fromkeys(metrics, value) | {"lost": lost} for value in values])
     return Contender(
-        system, f"{way},{values[0]}{'' if loop else ',blocking'}", lambda: next(runs), loop, way, is_detail=way == TCP
+        system,
+        f"{transport},{values[0]}{'' if loop else ',blocking'}",
+        lambda: next(runs),
+        loop,
+        transport,
+        is_detail=transport == TCP,
     )
 
 

@@ -23,7 +23,7 @@ CASES = {
     "one request": latency.one_at_a_time(SCALE, LOOPS),
     "many requests": latency.many_in_flight(SCALE, LOOPS),
 }
-RUNS = {f"{case}, {each.variant}": each.measure for case in CASES for each in CASES[case] if each.way == UNIX}
+RUNS = {f"{case}, {each.variant}": each.measure for case in CASES for each in CASES[case] if each.transport == UNIX}
 
 
 @pytest.mark.parametrize(("duration_s", "batches"), [(0, [7]), (1000, [3, 3, 1]), (1e-12, [3])])

@@ -1,4 +1,4 @@
-"""A figure is labelled with the way that its bytes took, and a ratio compares only ways that encrypt alike."""
+"""Results are labelled with the transport that they used, and no ratio mixes encrypted and unencrypted runs."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ import throughput
 import ways
 from harness import compare_run
 from harness.compare_page import CASES
-from harness.mesh import WrongWay, _tcp_sockets, config_of, timed
-from harness.runner import CURVE, TLS, UNIX, WAYS, Job, Results, SideFailed
+from harness.mesh import WrongTransport, _tcp_sockets, config_of, timed
+from harness.runner import CURVE, TLS, TRANSPORTS, UNIX, Job, Results, SideFailed
 
 from tests.support.real_meshes import Mesh, agents, in_loop, link_of, node_of, until
 
 LOOPS = ["asyncio"]
-PATIENCE_S = 60
+TIMEOUT_S = 60
 PAYLOAD = bytes(20_000)
 
 # -- ratios ------------------------------------------------------------------------------------------------------------
@@ -43,7 +43,7 @@ CONTENDERS = {
     "throughput": throughput.one_way_contenders(throughput.ONE_WAY[0], 1, LOOPS),
     "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 2, 1, LOOPS),
     "ways": ways.contenders("one-way/64", 1, LOOPS[0]),
-    "durable": durable.many(1, LOOPS, WAYS, ["redis", "nats", "etcd"], "delivered"),
+    "durable": durable.many(1, LOOPS, TRANSPORTS, ["redis", "nats", "etcd"], "delivered"),
     "state": state.strong(state.WRITES, Namespace(scale=1, clients=None, rival=["etcd", "pysyncobj"]), LOOPS),
 }
 CONTENDERS = {name: list(contenders) for name, contenders in CONTENDERS.items()}
@@ -54,7 +54,7 @@ def is_encrypted(variant):
 
 
 @pytest.mark.parametrize("name", CONTENDERS)
-def test_no_ratio_divides_a_plain_run_and_an_encrypted_one(name):
+def test_no_ratio_mixes_encrypted_and_unencrypted_runs(name):
     results = Results((), Namespace())
     for contender in CONTENDERS[name]:
         results.add(name, contender, {"messages_per_second": 1.0})
@@ -64,47 +64,47 @@ def test_no_ratio_divides_a_plain_run_and_an_encrypted_one(name):
 
 
 @pytest.mark.parametrize("name", CONTENDERS)
-def test_the_sides_of_zmesh_are_told_the_way_of_their_label(name):
+def test_zmesh_is_configured_with_the_transport_in_its_label(name):
     for contender in (each for each in CONTENDERS[name] if each.system == "zmesh"):
-        [way] = {job.way for job in contender.measure.args if isinstance(job, Job)}
-        assert way in contender.variant.split(",")
+        [transport] = {job.transport for job in contender.measure.args if isinstance(job, Job)}
+        assert transport in contender.variant.split(",")
 
 
-def test_zmesh_is_compared_on_all_its_ways_but_broadcasts_never_use_tls():
+def test_zmesh_is_compared_on_all_transports_but_broadcasts_never_use_tls():
     for case in CASES:
-        ours = {each.way for each in CONTENDERS[f"compare {case.name}"] if each.system == "zmesh"}
+        ours = {each.transport for each in CONTENDERS[f"compare {case.name}"] if each.system == "zmesh"}
         assert ours == ({UNIX, CURVE} if case.kind == "fan-out" else {UNIX, TLS, CURVE})
 
 
-# -- the way of a run --------------------------------------------------------------------------------------------------
+# -- the transport of a run --------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def warmed_up(home, way):
-    """Two nodes that are set to a way. The second has had an answer from agent 1 on the first."""
-    job = Job("", 0, 0, 0, way=way, home=str(home))
+async def warmed_up(home, transport):
+    """Start two nodes on the transport. Yield the second node and its agent, after one successful request."""
+    job = Job("", 0, 0, 0, transport=transport, home=str(home))
     async with zmesh.AgentNetwork(config_of(job, "first").with_changes(preset="patient")) as first:
         await first.register_agent(1, handler=lambda message: b"")
         job = replace(job, address=first.info().addresses[0])
         async with zmesh.AgentNetwork(config_of(job, "second").with_changes(preset="patient")) as second:
             agent = await second.register_agent(2)
-            await second.registry.wait_for_agent(1, timeout_s=PATIENCE_S)
-            await agent.request(1, timeout_s=PATIENCE_S)
+            await second.registry.wait_for_agent(1, timeout_s=TIMEOUT_S)
+            await agent.request(1, timeout_s=TIMEOUT_S)
             yield second, agent
 
 
-@pytest.mark.parametrize(("way", "connection"), [(UNIX, "unix"), (TLS, "tls"), (CURVE, "tcp")])
-def test_a_run_begins_when_its_way_stands_and_passes_on_it(tmp_path, way, connection):
+@pytest.mark.parametrize(("transport", "connection"), [(UNIX, "unix"), (TLS, "tls"), (CURVE, "tcp")])
+def test_run_starts_once_its_transport_is_connected(tmp_path, transport, connection):
     async def main():
-        async with warmed_up(tmp_path, way) as (network, agent), timed(network, way):
+        async with warmed_up(tmp_path, transport) as (network, agent), timed(network, transport):
             assert [node.connection for node in network.registry.nodes() if not node.is_self] == [connection]
-            await agent.request(1, PAYLOAD, timeout_s=PATIENCE_S)
+            await agent.request(1, PAYLOAD, timeout_s=TIMEOUT_S)
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize(
-    ("way", "label", "told"),
+    ("transport", "label", "message"),
     [
         (CURVE, TLS, "the nodes still talk over ZeroMQ, and not over tls"),
         (CURVE, UNIX, "the nodes still talk over ZeroMQ, and not over unix"),
@@ -112,23 +112,23 @@ def test_a_run_begins_when_its_way_stands_and_passes_on_it(tmp_path, way, connec
         (UNIX, TLS, "a run over tls went 100% over Unix sockets"),
     ],
 )
-def test_a_run_on_another_way_than_that_of_its_label_fails(tmp_path, way, label, told):
+def test_run_on_the_wrong_transport_fails(tmp_path, transport, label, message):
     async def main():
-        async with warmed_up(tmp_path, way) as (network, agent):
-            async with timed(network, way):
+        async with warmed_up(tmp_path, transport) as (network, agent):
+            async with timed(network, transport):
                 pass
-            with pytest.raises(WrongWay, match=told):
-                async with timed(network, label, patience_s=0):
-                    await agent.request(1, PAYLOAD, timeout_s=PATIENCE_S)
+            with pytest.raises(WrongTransport, match=message):
+                async with timed(network, label, timeout_s=0):
+                    await agent.request(1, PAYLOAD, timeout_s=TIMEOUT_S)
 
     asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_a_fan_out_that_is_labelled_tls_gives_no_figure(monkeypatch, capfd):
+def test_fan_out_that_is_labelled_tls_fails(monkeypatch, capfd):
     monkeypatch.setattr(sys, "argv", [throughput.__file__])
     monkeypatch.setenv("ZMESH_PRESET", "patient")
-    publisher = Job("zmesh.publish", 2000, 64, 1, subscribers=1, way=TLS, loop=LOOPS[0])
+    publisher = Job("zmesh.publish", 2000, 64, 1, subscribers=1, transport=TLS, loop=LOOPS[0])
     with pytest.raises(SideFailed):
         throughput.measure_fan_out(publisher, replace(publisher, role="zmesh.subscribe"))
     assert "% over curve" in capfd.readouterr().err
@@ -146,6 +146,6 @@ async def test_the_kernel_counts_the_bytes_at_the_port_of_the_transport(tmp_path
         await seven.request(9, bytes(2**20))
         record = node_of(b).record
         assert bool(record.tls_port) == bool(transport)
-        port = record.tls_port if transport else record.data_port  # the latter is that of the ROUTER
+        port = record.tls_port if transport else record.data_port  # The ROUTER listens on the data port.
         busy = [ports for _, ports, carried_bytes in _tcp_sockets() if carried_bytes > 2**20]
         assert [port in ports for ports in busy] == [True, True]  # the two ends of one connection
