@@ -1,13 +1,34 @@
-"""zmesh: brokerless messaging for networks of agents, on ZeroMQ.
+"""Remote functions, durable jobs, actors, topics and shared state for Python, on ZeroMQ and without a broker.
 
-import zmesh
+Declare what to serve in a module, such as ``shop.py``, and run ``zmesh-node --agent shop`` in its directory:
 
-async def main() -> None:
-    async with zmesh.AgentNetwork() as network:
-        agent = await network.register_agent(7, ["shout"], handler=lambda message: message.payload.upper())
-        ...
+    import zmesh
 
-zmesh.run(main())
+    @zmesh.function(durable=True)
+    def greet(name: str) -> str:
+        return f"Hello, {name}"
+
+    @zmesh.subscriber("sensors.*")
+    def show(celsius: float) -> None:
+        print(celsius)
+
+Another program can then call the function, run it as a job that survives crashes, and publish an event:
+
+    import zmesh
+    from shop import greet
+
+    mesh = zmesh.connect()
+    print(mesh.remote(greet)("Ada"))
+    print(mesh.remote(greet).spawn("Ada").result())
+    mesh.topic("sensors.hall", float).publish(21.5)
+
+To add a machine, run ``zmesh invite`` here, and ``zmesh-node --join STRING`` there. The main names are:
+
+- ``function``, ``subscriber``, ``actor`` and ``lifespan`` declare what a worker serves.
+- ``Context`` gives a job checkpointed steps, durable sleeps and input from people.
+- ``connect`` returns a blocking client, and ``AsyncClient`` is the client for asyncio.
+- ``AgentNetwork`` runs a node in your own program, and ``NetworkConfig`` holds its settings.
+- ``NetworkError`` is the base class of the exceptions, which ``zmesh.errors`` lists.
 """
 
 import sys as _sys
@@ -28,7 +49,7 @@ elif _sys.platform == "win32":
 
     _refuse_other_modules()
 else:
-    # The names that a client needs, which must not import a node. ``zmesh.errors`` has further ones.
+    # Clients use these names and those of ``zmesh.errors``. Loading them must not import the code of a node.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
         "zmesh.base.model": "AgentMessage AgentNode Capability Choice ConsistencyLevel DistributedState Encoding "
@@ -62,7 +83,8 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import the library when one of its names is first used, because ``zmesh.patterns`` does not need it."""
-        if name.startswith("__") and name != "__all__":  # tools ask every module for such names
+        # Tools probe every module for dunder names, which must not trigger the import.
+        if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         module = next((module for module, names in _SMALL_MODULES.items() if name in names.split()), None)
         if module is None and name != "check" and name in _load_small("zmesh.errors").__all__:

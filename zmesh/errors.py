@@ -85,7 +85,7 @@ class UsageError(NetworkError):
 
 
 class ConfigurationError(UsageError):
-    """A setting is wrong, unknown, or contradicts another. The text names it and says what to do."""
+    """A setting is wrong, unknown, or contradicts another. The message names it and says what to do."""
 
 
 class AddressInUse(ConfigurationError):
@@ -115,8 +115,8 @@ class UnknownFunction(UnknownAgent):
 class InvalidArguments(UsageError):
     """The arguments do not fit the function, which has not run.
 
-    The text has the path of the wrong value, what was expected, and what came. Any handler may raise it to reject a
-    request: the requester gets it, and it counts against no agent.
+    The message has the path of the wrong value, what was expected, and what was received. Any handler may raise this
+    error to reject a request. The requester then gets the error, which does not count as a failure of the agent.
     """
 
     def __init__(self, *args: object, is_of_call: bool = False) -> None:
@@ -163,7 +163,7 @@ class PeerLost(PeerError):
 
 
 class RequestTimeout(PeerError):
-    """No answer came before the request's deadline. The handler may have run."""
+    """No answer came before the deadline. The handler may have run. ``except TimeoutError`` does not catch this."""
 
     agent_id: int | None = None
     """The agent that received the request and did not answer, if there was one."""
@@ -220,10 +220,7 @@ class JobCancelled(PeerError):
 
 
 class HandlerFailed(PeerError):
-    """The remote handler raised.
-
-    ``error_type`` is the name of the exception's class, and ``error_text`` its text.
-    """
+    """The remote function, job or handler raised an exception, which ``error_type`` and ``error_text`` describe."""
 
     def __init__(
         self, error_type: str, error_text: str, agent_id: int | None = None, is_expected: bool = False
@@ -246,13 +243,10 @@ class HandlerFailed(PeerError):
 
 
 class MessageFailed(PeerError):
-    """A message was not handled and never will be.
-
-    ``cause`` is the value of a ``LossCause``, and ``error`` has details.
+    """A message was not handled and never will be. ``cause`` is the value of a ``LossCause``.
 
     For a durable message, the cause is "expired", "handler_error" (the message is a dead letter now), "damaged" or
-    "forgotten". The last one means that the receiving node has had so many losses since that it no longer knows this
-    one.
+    "forgotten" (the receiving node has had so many later losses that it no longer knows the cause).
     """
 
     def __init__(self, message_id: str, cause: str, error: str = "") -> None:
@@ -269,7 +263,7 @@ class MessageFailed(PeerError):
 
 
 class Refused(PeerError):
-    """Authentication or authorisation failed. The text has the reason."""
+    """Authentication or authorisation failed. The message has the reason."""
 
 
 class MessageRefused(MessageFailed, Refused):
@@ -282,7 +276,7 @@ class MessageRefused(MessageFailed, Refused):
 class ProtocolViolation(PeerError):
     """A peer sent bytes that the wire specification forbids.
 
-    ``reason`` is a short fixed word, which is also the counter's name. The text has the details.
+    ``reason`` identifies the kind of violation, and the message has the details.
     """
 
     def __init__(self, reason: str, detail: str = "") -> None:
@@ -292,31 +286,33 @@ class ProtocolViolation(PeerError):
 
 
 class InternalError(NetworkError):
-    """zmesh violated one of its own invariants. Please report it with the text."""
+    """zmesh violated one of its own invariants. Please report this bug with the error message."""
 
 
 class HandledElsewhere(Exception):
     """A handler outside this process failed, for example in a browser. Its traceback is not available here.
 
-    Only zmesh's own handlers raise it, so it is no part of the tree.
+    Only zmesh's own handlers raise this exception, so it is not a ``NetworkError``.
     """
 
 
 class ExpectedError(Exception):
-    """A handler answers a request with this error on purpose. It is not logged, and counts against no agent.
+    """A handler answers a request with this error on purpose. It is neither logged nor counted as a failure.
 
-    The requester gets a ``HandlerFailed`` with ``is_expected``. Only zmesh's own handlers raise it, so it is no part of
-    the tree.
+    The requester gets a ``HandlerFailed`` with ``is_expected``. Only zmesh's own handlers raise this exception, so it
+    is not a ``NetworkError``.
     """
 
     def __init__(self, error_type: str, error_text: str, details: bytes = b"") -> None:
         super().__init__(f"{error_type}: {error_text}")
-        self.details = details  # from which a caller that knows the class makes the error again
+        # A caller that knows the exception's class rebuilds the exception from these bytes.
+        self.details = details
         self.error_type = error_type
         self.error_text = error_text
 
 
-_HTTP_STATUSES: Final = (  # the first match counts
+# The first match applies, so subclasses come before their base classes.
+_HTTP_STATUSES: Final = (
     (Refused, 403),
     (UnknownAgent, 404),
     (UnknownJob, 404),
@@ -331,7 +327,8 @@ _HTTP_STATUSES: Final = (  # the first match counts
     (NotJoined, 503),
     (RequestTimeout, 504),
     (JournalError, 507),
-    (ConfigurationError, 501),  # for example, a library is missing
+    # A missing optional library is a typical cause.
+    (ConfigurationError, 501),
     (UsageError, 400),
     (PeerError, 502),
 )
@@ -339,7 +336,7 @@ _HTTP_STATUSES: Final = (  # the first match counts
 
 def http_status(error: BaseException) -> int:
     """The HTTP status with which zmesh's gateway reports an error; 500 for one that is not a ``NetworkError``."""
-    if isinstance(error, HandlerFailed) and error.is_expected:  # the function declares it in ``raises``
+    if isinstance(error, HandlerFailed) and error.is_expected:
         return 409
     return next((status for kind, status in _HTTP_STATUSES if isinstance(error, kind)), 500)
 

@@ -29,8 +29,10 @@ from zmesh.errors import ConfigurationError
 REQUEST_TIMEOUT_S = 30.0
 DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
-JOINED_LAST = ".joined"  # the file in the home directory with the name of the mesh that was joined last
-ASIDE = ".aside-"  # part of the directory name of a mesh that was replaced by another one
+# This file in the home directory names the mesh that was joined last.
+JOINED_LAST = ".joined"
+# The directory of a mesh that was replaced by another mesh has this marker in its name.
+ASIDE = ".aside-"
 KIB = 1024
 MIB = 1024 * KIB
 DURABLE_LIMIT_BYTES = 1024 * MIB
@@ -52,7 +54,7 @@ class _Default(Struct, frozen=True):
     value: Any
 
     def __repr__(self) -> str:
-        return f"{self.value!r}, unless set by an environment variable or a configuration file"
+        return repr(self.value)
 
 
 def _unless_set(value: T) -> T:
@@ -62,14 +64,14 @@ def _unless_set(value: T) -> T:
 
 @exported_from("zmesh")
 class Timings(Struct, frozen=True):
-    """The timeouts of a node, in seconds. The defaults are those of the preset ``lan``.
+    """Custom timeouts for ``NetworkConfig.timings``, in seconds. The defaults are those of the preset ``lan``.
 
-    The first three apply to meshes of up to 32 nodes. Larger meshes, and processes that are stopped while their machine
-    still answers, have separate times in the preset. With your own ``Timings``, these are always the ``lan`` values,
-    even with preset="wan", or your first three where these are longer.
+    The first three fields apply to meshes of up to 32 nodes. Larger meshes use the ``lan`` timeouts for large meshes,
+    even with preset="wan", or your three values where those are longer. A frozen process whose machine still answers
+    also gets the ``lan`` timeout.
 
-    A ``heartbeat_interval_s`` above 1 s scales all timeouts of the control plane by that factor: those for handshakes,
-    answers and further changes. That is for many nodes on few CPUs (docs/reference/networking.md).
+    A ``heartbeat_interval_s`` above 1 s multiplies all timeouts of the control plane, such as those of handshakes, by
+    that factor. This suits many nodes on few CPUs (docs/reference/networking.md).
     """
 
     heartbeat_interval_s: float = 0.25
@@ -93,11 +95,25 @@ class Timings(Struct, frozen=True):
 @exported_from("zmesh")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkConfig:
-    """The settings of one node. An invalid value raises ``ConfigurationError`` at once.
+    """The settings of one node or client. An invalid value raises ``ConfigurationError`` at once.
+
+        config = zmesh.NetworkConfig(node_id="desk", bootstrap=("tcp://10.0.0.5:7650",), preset="wan")
+        network = zmesh.AgentNetwork(config)
 
     A setting that the program does not give is read from the ``ZMESH_*`` variables, which ``zmesh-node`` uses too, and
-    then from the file named by ``ZMESH_CONFIG``. If neither has it, the default below applies. Paths
-    and numbers may be given as strings, and a list as one comma-separated string.
+    then from the file named by ``ZMESH_CONFIG``. If neither has it, the default applies. Paths and numbers may be given
+    as strings, and a list as one comma-separated string.
+
+    Most programs need only the settings below. Each field has a docstring, and ``zmesh-node --help`` describes most.
+
+    Args:
+        node_id: The node's name. The default is the host name.
+        home: The directory for keys, certificates and data.
+        join: A join string from ``zmesh invite``, which admits this machine to a mesh.
+        bootstrap: The addresses of nodes to connect to, where mDNS cannot find them.
+        listen: The address to listen on, as "tcp://HOST:PORT". The default is all interfaces, from port 7650.
+        preset: The failure detection timeouts: "local", "lan", "wan" or "patient". Use the same on all nodes.
+        request_timeout_s: The timeout of requests and calls that have no ``timeout_s``.
     """
 
     mesh: str | None = _unless_set(None)
@@ -218,7 +234,7 @@ class NetworkConfig:
 
     @property
     def effective_timings(self) -> Timings:
-        """The timings in force: those given, else the preset's."""
+        """The timeouts that apply: ``timings`` if that field is set, or else the timeouts of the preset."""
         return self.timings if self.timings is not None else PRESETS[self.preset].timings
 
     def with_changes(self, **changes: object) -> NetworkConfig:
@@ -239,7 +255,8 @@ class NetworkConfig:
             raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must be between 1 byte and 1 GiB")
 
 
-_FIRST_FIELDS = (  # those of the first release
+# These are the fields of the first three releases, in the order in which their pickles store them.
+_FIRST_FIELDS = (
     "mesh node_id home listen advertise bootstrap join mdns zone client preset timings window_bytes max_message_bytes "
     "request_timeout_s handler_concurrency durable_limit_bytes durable_inbox_limit_bytes durable_attempts strong "
     "idle_link_s"
@@ -254,7 +271,7 @@ _THIRD_FIELDS = _SECOND_FIELDS.replace(" strong ", " strong voter voter_count re
 
 
 def _unpickle(config: NetworkConfig, state: list[object]) -> None:
-    """A pickle has the values without their names, and fewer of them if an earlier release wrote it."""
+    """Restore a pickled config. A pickle has no field names, so the number of its values identifies the release."""
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
     version_0_5 = [name for name in values if name not in ("hang_timeout_s", "store_limit_bytes")]
@@ -281,16 +298,18 @@ def _value_of_field(name: str, value: object, default: object) -> object:
 
 # -- timings -----------------------------------------------------------------------------------------------------------
 #
-# All times of a node are set here. A node uses the preset that its configuration names, or the ``Timings`` that its
-# user gives. The membership protocol gets its times from ``membership_settings``.
+# A node takes its timeouts from the preset that its configuration names, or from the user's own ``Timings``.
+# The membership protocol gets its timeouts from ``membership_settings``.
 
 
 class HeartbeatTimings(Struct, frozen=True):
     """How often heartbeats are sent, and how long silence is tolerated, counted from the last sign of life."""
 
     interval_s: float
-    suspect_after_s: float  # after this, the node is asked for an answer, and its port is probed
-    accuse_after_s: float  # after this, the nodes that decide about removals are notified
+    # After this much silence, the node is polled and its port is probed.
+    suspect_after_s: float
+    # After this much silence, the node is reported to the view leaders, which decide about removals.
+    accuse_after_s: float
 
     def __post_init__(self) -> None:
         if not 0 < self.interval_s < self.suspect_after_s < self.accuse_after_s:
@@ -322,36 +341,50 @@ def _heartbeats(timings: Timings) -> HeartbeatTimings:
 
 
 class MembershipSettings(Struct, frozen=True):
-    """The times and numbers of the membership protocol (docs/design/03-membership.md), the same on all nodes of a mesh.
+    """The parameters of the membership protocol (docs/design/03-membership.md), the same on all nodes of a mesh.
 
     The defaults are those of the preset ``lan``. On a running node, ``near`` and ``forget_after_s`` come from its
     ``Timings``.
     """
 
-    near: HeartbeatTimings = _heartbeats(Timings())  # up to ``near_size`` members, where every node watches all others
-    wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)  # in larger meshes, where each watches about eight
+    # These timings apply up to ``near_size`` members, where every node watches all others.
+    near: HeartbeatTimings = _heartbeats(Timings())
+    # These timings apply in larger meshes, where each node watches about eight others.
+    wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)
     near_size: int = 32
-    quorum: int = 3  # observers that must agree in a wide mesh, so that two bad nodes cannot evict anybody
-    agreement: float = 0.75  # the fraction of the observers answering a view leader that must agree
-    frozen_after_s: float = 8.0  # replaces accuse_after_s for a silent node whose machine still answers
+    # In a large mesh, this many observers must agree, so that two faulty nodes cannot evict a member.
+    quorum: int = 3
+    # Of the observers that answer a view leader, this fraction must agree.
+    agreement: float = 0.75
+    # This timeout replaces ``accuse_after_s`` for a silent node whose machine still answers.
+    frozen_after_s: float = 8.0
     probe_wait_s: float = 0.6  # how long a machine may take to answer a probe of its port
     ask_wait_s: float = 0.8  # how long a view leader waits for the other observers, and for the accused node
     hold_s: float = 2.5  # the longest time that a view leader waits for undecided suspects
-    lossy_hold_s: float = 5.0  # the same for lossy links: they are not urgent, and waiting puts several into one view
-    takeover_s: float = 1.0  # how long each view leader leaves a decision to the one before it
-    batch_s: float = 0.05  # how long joins, leaves and changes wait, so that one view has several of them ...
-    batch_max_s: float = 3.0  # ... and the longest wait while views follow each other quickly in a large mesh
-    join_quiet_s: float = 0.5  # many joins wait until no further one has arrived for so long
-    timeout_scale: float = 1.0  # the factor for the protocol's other timeouts: see ``timeout_scale_of``
+    # A view leader waits longer for suspects with lossy links, which are not urgent, to batch them into one view.
+    lossy_hold_s: float = 5.0
+    # Each view leader gives the preceding leader this long to decide.
+    takeover_s: float = 1.0
+    # Joins, leaves and changes are collected for this long, so that one view contains several of them.
+    batch_s: float = 0.05
+    # The collection time grows up to this limit while views follow each other quickly in a large mesh.
+    batch_max_s: float = 3.0
+    # A burst of joins is held until no further join has arrived for this long.
+    join_quiet_s: float = 0.5
+    # The protocol's other timeouts are multiplied by this factor, which comes from ``timeout_scale_of``.
+    timeout_scale: float = 1.0
     proposal_retry_s: float = 2.0
-    hello_interval_s: float = 1.0  # while no member has admitted this node
-    reunion_interval_s: float = 4.0  # between attempts to reach a removed member; half of it in large meshes
-    steady_s: float = 30.0  # how long a node that was removed alone must have had good contact before it returns
+    # A node repeats its hello at this interval until a member admits it.
+    hello_interval_s: float = 1.0
+    # A node tries to reach a removed member at this interval, which is halved in large meshes.
+    reunion_interval_s: float = 4.0
+    # A node that was removed alone needs stable contact for this long before it returns.
+    steady_s: float = 30.0
     forget_after_s: float = 600.0
 
 
 class Preset(Struct, frozen=True):
-    """The times of a preset."""
+    """The timeouts that a preset's name stands for."""
 
     timings: Timings = Timings()
     membership: MembershipSettings = MembershipSettings()
@@ -377,7 +410,8 @@ PRESETS: dict[str, Preset] = {
             reunion_interval_s=8.0,
         ),
     ),
-    "patient": Preset(  # for machines that stall: CI, debuggers, overloaded hosts
+    # This preset suits machines that stall, such as CI runners, overloaded hosts and processes in a debugger.
+    "patient": Preset(
         Timings(suspect_after_s=20.0, dead_after_s=30.0, least_wait_s=30.0),
         MembershipSettings(wide=HeartbeatTimings(1.0, 20.0, 30.0), frozen_after_s=30.0),
     ),
@@ -415,7 +449,8 @@ def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettin
 # A single word is refused: it may be a host without ``tcp://``, or a value for another option. An IPv6 address without
 # brackets is refused too, since its last part may be a port, unless it has a zone: ``fe80::1%eth0:7650``.
 
-DEFAULT_PORT = 7650  # a node uses four consecutive ports from its base: introduction, control, data, publish
+# A node's first four consecutive ports are for introduction, control, data and publishing.
+DEFAULT_PORT = 7650
 PORTS_PER_NODE = 4
 MAX_PORT = 65_535 - (PORTS_PER_NODE - 1)
 MAX_NAME_LENGTH = 253
@@ -427,7 +462,8 @@ _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or t
 LAST_PORT = 65_535
 _EVERYWHERE = ("*", "0.0.0.0", "::")
 _QUERY = r"/?(?:\?(?P<query>.*))?"
-_TLS_OPTIONS = ("cacert", "cert", "key")  # the names that curl and etcdctl use
+# curl and etcdctl use the same option names.
+_TLS_OPTIONS = ("cacert", "cert", "key")
 _ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/?]+)" + _QUERY)
 _ETCD_PORT = 2379
 _CONSUL = re.compile(r"(?P<scheme>consuls?)://(?:(?P<token>[^:@/]+)@)?(?P<host>[^@/,?]+)" + _QUERY)
@@ -443,9 +479,9 @@ _ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://US
 class TlsFiles:
     """The PEM files for TLS connections to etcd or Consul."""
 
-    cacert: Path | None = None  # None: the system's certificate authorities
+    cacert: Path | None = None  # None selects the system's certificate authorities.
     cert: Path | None = None  # the client certificate
-    key: Path | None = None  # None: the key is in ``cert``
+    key: Path | None = None  # None means that the key is in ``cert``.
 
     def named(self) -> dict[str, Path]:
         """The files that are set, by option name."""
@@ -476,8 +512,9 @@ class DnsAddress:
     """A DNS name whose records list nodes."""
 
     name: str
-    port: int  # of nodes whose record has only an address
-    server: tuple[str, int] | None = None  # the DNS server to ask; None: the system's
+    # This port applies to nodes whose DNS record has only an address.
+    port: int
+    server: tuple[str, int] | None = None  # None selects the system's DNS server.
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -528,10 +565,7 @@ def parse_peer_address(address: str) -> tuple[str, int]:
 
 
 def parse_peer_addresses(addresses: object, source: str) -> tuple[str, ...]:
-    """Parse the addresses of other nodes, given as a list or as one string.
-
-    Raises ``ConfigurationError`` with the source.
-    """
+    """Parse the addresses of other nodes, given as a list or as one string. Errors name the ``source``."""
     return cast("tuple[str, ...]", _SETTINGS_OF_FIELDS["bootstrap"].read(addresses, source))
 
 
@@ -649,7 +683,7 @@ def without_secrets(address: str) -> str:
 def parse_advertised(text: str) -> tuple[str, int | None]:
     """Parse an address that the node announces to others into ``(host, port)``.
 
-    The port is the one that leads to the node's first port, or None if the numbers are the same. An IPv6 address is
+    The port is the external port that is forwarded to the node's first port, or None if omitted. An IPv6 address is
     returned without brackets. Raises ``ConfigurationError``.
     """
     host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
@@ -747,7 +781,8 @@ def _is_ipv4(host: str) -> bool:
 # ``log_level`` in a TOML file. Programs read the settings that ``NetworkConfig`` has; the commands have more. One file
 # can hold all of them.
 
-MAX_DIGITS = 18  # of a whole number: SQLite and MessagePack take signed 64-bit integers
+# Integer settings are limited to this many digits, because SQLite and MessagePack store signed 64-bit integers.
+MAX_DIGITS = 18
 SWITCH_WORDS = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
 LOG_LEVELS = ("debug", "info", "warning", "error")
 
@@ -777,8 +812,9 @@ class Setting(Struct, frozen=True):
     metavar: str = ""
     choices: tuple[str, ...] = ()
     in_file: bool = True
-    separator: str = ","  # between the items of a list that is given as one string: a regular expression
-    # Converts a string, or each item of a list. Raises ``ConfigurationError``.
+    # This regular expression splits a list that is given as one string.
+    separator: str = ","
+    # This function converts a string, or each item of a list. It may raise ``ConfigurationError``.
     parse: Callable[[str], str] = str
 
     @property
@@ -792,10 +828,7 @@ class Setting(Struct, frozen=True):
         return "ZMESH_" + self.key.upper()
 
     def read(self, value: object, source: str) -> Value:
-        """Convert a value, which may be a string or have its type already.
-
-        Raises ``ConfigurationError`` with the source.
-        """
+        """Convert a value, which may be a string or have its type already. Errors name the ``source``."""
         items = _items(value, self.separator) if self.kind is ValueKind.LIST else None
         match self.kind:
             case ValueKind.TEXT if isinstance(value, str):
@@ -879,7 +912,7 @@ def _size(value: Any) -> int:
 
 
 def _size_with_unit(value: Any) -> int:
-    """MB is decimal and MiB is binary. M alone is binary too, as it is for Docker and systemd."""
+    """Parse a size. MB is decimal and MiB is binary. M alone is binary too, as it is for Docker and systemd."""
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([kmgt])(i?b?)", str(value).lower())
     if match is None:
         return _size(value)
@@ -1172,7 +1205,7 @@ _SETTINGS_OF_FIELDS = {
     {"name": "node_id"}.get(setting.key, setting.key): setting for setting in (*ALL_SETTINGS, *_PROGRAM_ONLY)
 }
 
-# The defaults of all settings that a variable or a file can give, for nodes that must not read these.
+# The defaults of all settings that a variable or a file can give, for nodes that must ignore variables and files.
 PLAIN_SETTINGS: dict[str, Any] = {
     each.name: each.default.value for each in fields(NetworkConfig) if isinstance(each.default, _Default)
 }
@@ -1183,9 +1216,7 @@ def chosen_elsewhere(
 ) -> dict[str, Value]:
     """Read the values of these settings from ``flags``, the variables and the file of ``--config``.
 
-    Returns them by key.
-
-    A flag overrides a variable, and a variable overrides the file. Raises ``ConfigurationError``.
+    Returns the values by key. A flag overrides a variable, which overrides the file. Raises ``ConfigurationError``.
     """
     environment = os.environ if environment is None else environment
     wanted = {setting.key: setting for setting in settings}
@@ -1222,7 +1253,8 @@ def read_settings_file(path: str) -> dict[str, Value]:
 
     Raises ``ConfigurationError`` with the file, and the line of a syntax error.
     """
-    import tomllib  # imported here because few programs have such a file
+    # The import is deferred, because few programs have a settings file.
+    import tomllib
 
     text = _text_of(path)
     try:
@@ -1238,7 +1270,8 @@ def read_settings_file(path: str) -> dict[str, Value]:
         raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
     known = {setting.key: setting for setting in ALL_SETTINGS if setting.in_file}
     for key in found:
-        if key not in known:  # an error, because a misspelt ``bootstrap`` would silently start a lone node
+        # An unknown key is an error, because a misspelt ``bootstrap`` would silently start a lone node.
+        if key not in known:
             raise ConfigurationError(f"{path}: unknown key {key!r}{nearest(key, known)}")
     return {key: known[key].read(value, f"{path}: {key}") for key, value in found.items()}
 
@@ -1268,7 +1301,8 @@ def _split_toml_error(message: str, text: str) -> tuple[str, int]:
 
 def nearest(word: str, known: Collection[str]) -> str:
     """Suggest the most similar known word, as ``"; did you mean 'name'?"``, or list all if none is similar."""
-    import difflib  # imported here because only errors need it
+    # The import is deferred, because only error messages need it.
+    import difflib
 
     close = difflib.get_close_matches(str(word), list(known), n=1)
     return f"; did you mean {close[0]!r}?" if close else f" (known: {', '.join(sorted(known))})"

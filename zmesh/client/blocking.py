@@ -58,11 +58,21 @@ T = TypeVar("T")
 
 @exported_from("zmesh")
 def connect(config: NetworkConfig | None = None) -> BlockingClient:
-    """Return a blocking client of the mesh: ``zmesh.connect().remote(summarize)(text)``.
+    """Return a blocking client, which calls functions, spawns jobs, publishes events and uses shared state.
+
+        mesh = zmesh.connect()
+        print(mesh.remote(greet)("Ada"))
+        mesh.topic("sensors.hall", float).publish(21.5)
 
     This function returns immediately. At its first call, the client attaches to a node on its machine, or starts its
-    own. Without ``config``, the client reads its settings from the ``ZMESH_*`` variables. Inside a sync function that a
-    node is serving, such a client makes its calls through that node. Raises ``ConfigurationError``.
+    own. A client serves nothing: run ``zmesh-node --agent MODULE`` for that. With asyncio, use ``zmesh.AsyncClient``.
+
+    Args:
+        config: The settings. Without them, the client reads the ``ZMESH_*`` variables, and inside a served sync
+            function it makes its calls through the serving node.
+
+    Raises:
+        ConfigurationError: A setting is invalid.
     """
     return BlockingClient(config)
 
@@ -202,17 +212,24 @@ class BlockingClient:
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> BlockingRemote[P, R]: ...
     def remote(self, function: Target, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> object:
-        """A function of the mesh, to call like the function itself: ``mesh.remote(summarize)(text)``.
+        """Return a proxy for a function of the mesh, which you call like the function itself.
 
-        For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
+            summary = mesh.remote(summarize)(text)
+            job = mesh.remote(resize).spawn("cat.png", 640)
+            mesh.remote(Account.deposit, key="alice")(5)
 
-        A remote has the function's name, docstring and signature, so an agent framework can use it as a tool. With an
-        item of ``functions()`` in place of ``function``, it takes and returns the JSON values of that item's schemas.
+        The proxy has the function's name, docstring and signature, so an agent framework can use it as a tool. Nothing
+        is sent before the first call, so you can create a proxy at the top of a module.
 
-        With a name in place of ``function``, results are plain values. ``CallOptions`` lists the options. Nothing is
-        sent before the first call, so a remote can be created at the top of a module.
+        Args:
+            function: The function, or a stub with its signature. With a name instead, results are plain values. With an
+                item of ``functions()``, the proxy takes and returns the JSON values of that item's schemas.
+            key: Selects the instance, if the function is a method of an actor.
+            **options: The ``CallOptions`` of every call or job, such as ``timeout_s``, ``priority`` and ``delay_s``.
+                ``on_progress`` is called in the thread that waits for the call.
 
-        ``on_progress`` is called in the thread that waits for the call. Raises ``UsageError``.
+        Raises:
+            UsageError: The function, the key or an option is invalid.
         """
         try:
             return blocking_remote_for(self, function, options, key)

@@ -169,11 +169,14 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         return result
 
     def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[R]:
-        """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
+        """Call the function concurrently for each item, and yield the results in order, like the built-in ``map``.
 
-        Calls run concurrently, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
-        at its position. After an error, or when the reader stops, the remaining calls are cancelled.
-        The iterables are read in the reader's thread, between two results.
+        The option ``ahead`` of ``remote`` limits the calls in progress. The first error is raised at its position.
+        After an error, or when the reader stops, the remaining calls are cancelled.
+
+        Args:
+            *columns: One iterable for each positional parameter. They are read in the reader's thread, between results.
+            **fixed: Keyword arguments for every call, as in ``map(texts, words=10)``.
         """
         return self._map(columns, fixed)
 
@@ -190,18 +193,33 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         return results
 
     def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
-        """Start a job of a durable function. Returns once the job is stored, so this process may then exit.
+        """Start a job with these arguments. The function needs ``@zmesh.function(durable=True)``.
 
         If a job spawns other jobs, a replay returns the same child jobs. Of the options of ``remote``, ``priority``,
         ``delay_s``, ``start_at`` and ``time_limit_s`` apply.
 
-        Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
-        ``MinorityPartition``, after which the job may exist or not.
+        Returns:
+            A handle, whose ``result()`` waits for the job. The job is already stored, so this process may exit.
+
+        Raises:
+            InvalidArguments: The arguments do not fit the function.
+            MessageTooLarge: The serialized arguments are too large to store.
+            UnknownFunction: The mesh does not know the function.
+            BacklogFull: The function's queue or the store is full.
+            Refused: The access policy does not allow the call.
+            MinorityPartition: The Raft store is unavailable. The job may or may not exist.
         """
         return self._spawn(None, args, kwargs)
 
     def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
-        """Start a job with an id of your own. If a job with this id exists, return it, whatever its arguments."""
+        """Start a job like ``spawn``, but with an id of your own, so that the call is safe to repeat.
+
+        Args:
+            job_id: An id that is unique among the function's jobs. The function's arguments follow it.
+
+        Returns:
+            A handle to the new job, or to the existing job with this id, whatever that job's arguments are.
+        """
         return self._spawn(self.job(job_id).id, args, kwargs)
 
     def job(self, job_id: str) -> BlockingJob[R]:
@@ -283,7 +301,10 @@ class BlockingJob(Generic[R]):
         return run_blocking(self._job.result(timeout_s), *self._remote._stub.callee.marks.raises)
 
     def result_json(self, timeout_s: float | None = None) -> bytes:
-        """Wait as ``result`` does, and return the result as JSON. This needs neither the function nor a worker."""
+        """Wait for the job, and return its result as JSON. This needs neither the function nor a worker.
+
+        Raises ``HandlerFailed`` if the job has failed, ``JobCancelled``, or ``RequestTimeout`` after ``timeout_s``.
+        """
         return run_blocking(self._job.result_json(timeout_s), *self._remote._stub.callee.marks.raises)
 
     def steps(self) -> list[JobStep]:

@@ -45,7 +45,7 @@ from zmesh.state.strong.access_check import LOCKS, WORK
 from zmesh.state.strong.store import Election, StrongStore, queue_position
 
 logger = logging.getLogger("zmesh.work")
-HOLDERS_S: Final = 5.0
+HOLDERS_TIMEOUT_S: Final = 5.0
 Keyed = TypeVar("Keyed", bound=KeyedAgents)
 
 
@@ -68,14 +68,14 @@ class Holder(Struct, frozen=True):
 
 
 class Drainable(Protocol):
-    """Work of a higher layer that moves to other nodes when this one is drained, as singletons do: the jobs."""
+    """Work of a higher layer, such as jobs, that moves to other nodes when this node is drained."""
 
     @property
     def unfinished(self) -> int:
         """How much work is still running on this node."""
 
     def nodes_changed(self) -> None:
-        """Nodes have died, restarted or returned."""
+        """React to nodes that have died, restarted or returned."""
 
     def drain(self) -> None:
         """Take no new work, and begin to hand over what is running."""
@@ -90,7 +90,8 @@ class Drainable(Protocol):
         """Hand everything over, because the node leaves."""
 
 
-LIVENESS_EVENTS: Final = (  # events that can change whether a node counts as dead
+# These events can change whether a node counts as dead.
+LIVENESS_EVENTS: Final = (
     RegistryEventKind.NODE_SUSPECTED,
     RegistryEventKind.NODE_DIED,
     RegistryEventKind.NODE_LEFT,
@@ -113,7 +114,7 @@ class Coordination(Locks):
         store: StrongStore,
         plane: DataPlane,
         registry: Registry,
-        messenger: AgentManager,
+        agent_manager: AgentManager,
         request_timeout_s: float,
         dead_after_s: float,
         partitions: Partitions,
@@ -123,7 +124,7 @@ class Coordination(Locks):
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
-        self._agent_manager = messenger
+        self._agent_manager = agent_manager
         self._request_timeout_s = request_timeout_s
         self._store = store
         self._runtime = plane.runtime
@@ -144,7 +145,7 @@ class Coordination(Locks):
         """The election of a leader for a group of agents. Raises ``UsageError``."""
         return Election(self._store, f"~leader/{checked_lock_name(group)}/")
 
-    async def holders(self, *, timeout_s: float = HOLDERS_S) -> list[Holder]:
+    async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
         """The present holders of all locks, elections and singletons. Raises ``MinorityPartition``."""
         check_timeout(timeout_s, is_optional=False)
         found = []
@@ -178,17 +179,23 @@ class Coordination(Locks):
     async def singleton(self, name: str, work: Work, *, ttl_s: float = TTL_S) -> Singleton:
         """Register a task that runs on one node at a time. Every candidate node calls this with the same name.
 
-        The first node runs ``work``, a coroutine function that runs for as long as it is needed. If that node fails,
-        leaves or is drained, the next node takes over. ``work`` may take one argument, ``term``, which is the ``Lock``
-        that it runs under. Strong writes with ``fence=term.fence`` are rejected once another node has taken over. On a
-        partitioned node, the task pauses, and is cancelled before another node starts it. A node whose event loop is
-        blocked keeps its task for ``ttl_s``.
+        If the running node fails, leaves or is drained, the next node takes over. On a partitioned node, the task
+        pauses, and is cancelled before another node starts it. A task that raises an exception is restarted, on another
+        node if there is one. A task that returns is not restarted until its node is gone. A task that keeps crashing
+        its process is restarted with exponential backoff.
 
-        A task that raises an exception is restarted, on another node if one has registered it. A task that returns is
-        not restarted until its node is gone. A task that keeps crashing its process is restarted with exponential
-        backoff.
+        Args:
+            name: Identifies the task in the whole mesh.
+            work: A coroutine function. It may take one argument, ``term``, which is the ``Lock`` that it runs under.
+                Strong writes with ``fence=term.fence`` are rejected once another node has taken over.
+            ttl_s: How long a node whose event loop is blocked keeps the task.
 
-        Returns when this node runs the task or is queued for it. Raises ``UsageError``, ``Refused``, ``NotJoined``.
+        Returns:
+            A handle with ``stop()``, once this node runs the task or is queued for it.
+
+        Raises:
+            UsageError: An argument is invalid, or this node has already registered the name.
+            Refused: The access policy does not allow the task.
         """
         singleton_work = ContinuousWork(with_term(work), self._store, self._crash_backoff(name), self._incidents)
         return await self._offer(name, singleton_work, ttl_s)
@@ -196,15 +203,20 @@ class Coordination(Locks):
     async def every(
         self, interval: float | str, function: Work, *, name: str | None = None, ttl_s: float = TTL_S
     ) -> Singleton:
-        """Run a function at each interval, such as "10m", on one of the nodes that call this.
+        """Run a function periodically on one of the nodes that call this, and return a handle with ``stop()``.
 
-        The first run is one interval after the first call in the mesh. If a node fails during a run, the next one
-        repeats it, up to three attempts. Two runs never overlap, unless one blocks its node beyond both ``ttl_s`` and
-        the interval. Runs that are missed, because a run took longer than the interval or no node was up, are skipped
-        and reported.
+        If a node fails during a run, the next node repeats the run, for up to three attempts. Runs never overlap,
+        unless a run blocks its node beyond both ``ttl_s`` and the interval. Missed runs are skipped and reported.
 
-        ``name`` identifies the work, and must be the same on all nodes. The default is the function's name.
-        ``function`` and ``ttl_s`` are as in ``singleton``. Raises ``UsageError``, ``Refused``.
+        Args:
+            interval: Seconds, or a string such as "10m". The first run is one interval after the mesh's first call.
+            function: A coroutine function. It may take one argument, the ``Lock`` that it runs under, for fencing.
+            name: Identifies the task, and must be the same on all nodes. The default is the function's name.
+            ttl_s: How long a node whose event loop is blocked keeps the task.
+
+        Raises:
+            UsageError: An argument is invalid, or this node has already registered the name.
+            Refused: The access policy does not allow the task.
         """
         interval_s = parse_interval(interval)
         work = with_term(function)
@@ -252,7 +264,8 @@ class Coordination(Locks):
             singleton.begin()
             try:
                 await singleton.known()
-            except BaseException:  # the caller gets no object to stop it with
+            # The caller gets no handle, and so could not stop the singleton.
+            except BaseException:
                 await singleton.stop()
                 raise
         return singleton
@@ -265,20 +278,26 @@ class Coordination(Locks):
         ttl_s: float = TTL_S,
         idle_s: float = IDLE_S,
     ) -> KeyedAgents:
-        """Agents that are addressed by a key: ``accounts = await network.coordinator.keyed("account", Account)``.
+        """Host or call virtual actors that handle bytes. For typed methods and state, use ``@zmesh.actor``.
 
-        ``await accounts.request("alice", b"pay 5")`` starts the agent for that key if it is not running. It runs on one
-        of the nodes that offer these agents, and never on two at once. The agents are spread evenly over the nodes, and
-        move when nodes join or leave; requests wait meanwhile. A node that only sends requests leaves out the
-        ``factory``.
+            accounts = await network.coordinator.keyed("account", Account)
+            await accounts.request("alice", b"pay 5")
 
-        ``factory(key, state)`` creates an agent: an object with ``handle(message)``, which answers as the handler of
-        any agent does, and gets one message at a time. ``state`` is the strong value with the key "NAME/KEY", for data
-        that must survive the agent. Writes of an agent that has moved are refused. After ``idle_s`` without a message,
-        the agent ends. Its ``stop()``, if it has one, is called once whenever it ends: also when it moves, and when its
-        node leaves or has lost its lease. It has ten seconds.
+        A key's agent starts on demand, and never runs on two nodes at once. The agents are spread evenly, and move when
+        nodes join or leave; requests wait meanwhile. Whenever an agent ends, also because it moves or its node has lost
+        its lease, its optional ``stop()`` method is called once, and may take ten seconds.
 
-        A node whose event loop is blocked keeps its agents for ``ttl_s``. Raises ``UsageError``, ``Refused``.
+        Args:
+            name: Identifies these agents in the whole mesh.
+            factory: ``factory(key, state)`` returns an object whose ``handle(message)`` answers one message at a time.
+                ``state`` is the strong value "NAME/KEY", which survives the agent, and refuses its writes once it has
+                moved. A node that only sends requests passes no factory.
+            ttl_s: How long a node whose event loop is blocked keeps its agents.
+            idle_s: An agent ends after this long without a message.
+
+        Raises:
+            UsageError: An argument is invalid, or this node has already registered the name.
+            Refused: The access policy does not let this node host the agents.
         """
         keyed, _ = await self._start_keyed(KeyedAgents, name, factory, ttl_s, idle_s, None)
         return keyed
@@ -320,7 +339,8 @@ class Coordination(Locks):
         self._mailboxes[agent.agent_id].make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_draining)
-        except BaseException:  # the caller gets no object to use them with
+        # The caller gets no handle, so undo the registration.
+        except BaseException:
             del self._keyed[name]
             await keyed.close()
             await agent.close()
@@ -383,7 +403,8 @@ class Coordination(Locks):
         self._has_left = True
         for keyed in self._keyed.values():
             keyed.leave_within(timeout_s)
-        draining = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
+        # This task is separate from the node's tasks, so that the shutdown does not wait for work that hangs.
+        draining = Tasks(self._incidents).spawn(self.rest())
         try:
             leaving = (each.leave(timeout_s) for each in self._drainables)
             await asyncio.gather(asyncio.wait((draining,), timeout=timeout_s), *leaving)
@@ -392,7 +413,8 @@ class Coordination(Locks):
                 names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
                 logger.warning("this node is shutting down with work still running: %s", names)
                 draining.cancel()
-        finally:  # keyed agents are stopped even if the caller no longer waits
+        # Keyed agents are stopped even if this call is cancelled.
+        finally:
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
     def resume(self) -> None:
@@ -406,7 +428,7 @@ class Coordination(Locks):
             self._runtime.tasks.spawn(keyed.rest(is_on=False))
 
 
-# For jobs and actors. These are functions, so that they are no part of the public class.
+# Jobs and actors use the following operations. They are functions, so that they stay out of the public class.
 
 
 async def start_router(
@@ -441,7 +463,7 @@ def add_drainable(coordination: Coordination, work: Drainable) -> bool:
 
 
 def begin_shutdown(coordination: Coordination, grace_s: float) -> None:
-    """See ``Drainable.begin_shutdown``."""
+    """Tell all registered work that the node will leave within ``grace_s``."""
     for work in coordination._drainables:
         work.begin_shutdown(grace_s)
 

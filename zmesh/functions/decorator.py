@@ -108,28 +108,35 @@ def function(
         @zmesh.function(durable=True, retries=3)
         def resize(path: str, width: int) -> str: ...
 
-    Serve it with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The options are:
+        remote = zmesh.connect().remote(resize)
+        remote("cat.png", 640)  # This is a call.
+        remote.spawn("cat.png", 640).result()  # This is a job, which survives crashes.
 
-    - ``name``: the name that callers use. The default is the function's own name.
-    - ``concurrency``: the maximum number of calls that one worker runs at a time. Further calls queue at the caller,
-    and go to the first worker with a free slot.
-    - ``raises``: exception classes that callers can catch by their original class. These exceptions do not count as
-    failures of the worker.
-    - ``read_only``: declares that a method of an actor changes nothing, so its calls do not wait for other calls.
-    - ``durable``: allows the function to be spawned as a job.
-    - ``retries``: how often a job is retried after an exception that is not in ``raises``.
-    - ``backoff_s``: the delay before the first retry, by default 1 s. It doubles with each retry until it reaches
-    5 minutes; a pair such as ``(30, 3600)`` also sets that maximum. Jitter shortens each delay by up to a quarter.
-    - ``time_limit_s``: how long one attempt of a job may take, unless the job has a limit of its own.
-    - ``schedule``: a cron expression such as ``"30 2 * * *"``, or an interval such as ``"@every 90m"``. Each
-    occurrence starts one job in the whole mesh.
-    - ``timezone``: the IANA time zone of the schedule. The default is UTC.
-    - ``rate_limit``: how often jobs may start in the whole mesh, such as ``"60/minute"``.
-    - ``concurrency_key``: a parameter such as ``"customer"``, a field such as ``"order.customer"``, or a tuple of them.
-    Jobs with the same values run one at a time in the whole mesh.
-    - ``concurrency_per_key``: how many jobs with the same key may run at a time, instead of one.
+    Serve the function with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. Arguments are validated against its
+    annotations. A plain ``def`` runs in a thread, and a generator streams its items. A first parameter of the type
+    ``zmesh.Context`` provides progress reports and checkpointed steps.
 
-    Raises ``UsageError`` if an option is invalid. Schedules and limits are checked when the function is served.
+    Args:
+        name: The name that callers use. The default is the function's own name.
+        concurrency: The maximum number of calls that one worker runs at a time. Further calls queue at the caller, and
+            go to the first worker with a free slot.
+        raises: Exception classes that callers can catch by their original class. They are no failures of the worker.
+        read_only: Declares that a method of an actor changes nothing, so its calls do not wait for other calls.
+        durable: Allows the function to be spawned as a job. All the following options need this.
+        retries: How often a job is retried after an exception that is not in ``raises``.
+        backoff_s: The delay before the first retry, by default 1 s. It doubles with each retry until it reaches 5
+            minutes; a pair such as ``(30, 3600)`` also sets that maximum. Jitter shortens each delay by up to 25%.
+        time_limit_s: How long one attempt of a job may take, unless the job has a limit of its own.
+        schedule: A cron expression such as ``"30 2 * * *"``, or an interval such as ``"@every 90m"``. Each occurrence
+            starts one job in the whole mesh.
+        timezone: The IANA time zone of the schedule. The default is UTC.
+        rate_limit: How often jobs may start in the whole mesh, such as ``"60/minute"``.
+        concurrency_key: A parameter such as ``"customer"``, a field such as ``"order.customer"``, or a tuple of them.
+            Jobs with the same values run one at a time in the whole mesh.
+        concurrency_per_key: How many jobs with the same key may run at a time, instead of one.
+
+    Raises:
+        UsageError: An option is invalid. Schedules and limits are checked when the function is served.
     """
     options = FunctionOptions(
         name=name,

@@ -60,10 +60,10 @@ class CallBackend(Protocol):
     async def call(self, payload: bytes) -> Any: ...
 
     def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
-        """The generator packs the arguments when it starts, so that its items need not pass through a second one."""
+        """Yield a stream's items. A callable ``payload`` is awaited at the start, which saves a wrapping generator."""
 
     async def call_in_map(self, payload: bytes) -> Any:
-        """A result, or the list of a stream's items. The call needs its own task, and does not time out in a queue."""
+        """Return a result, or a stream's items as a list. The call needs its own task, and has no queue timeout."""
 
     async def call_all(self, payload: bytes) -> dict[str, Any]: ...
 
@@ -110,7 +110,8 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         try:
             return await self._backend.call(payload)
         except Exception as error:
-            release_locals(error)  # The frames of the request refer to the error, which keeps those of the caller.
+            # The request's frames and the error form a reference cycle, which would keep the caller's frames alive.
+            release_locals(error)
             raise
 
     def _items(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
@@ -126,7 +127,8 @@ class BaseRemote(FunctionProxy, RemoteFunction):
                 async with aclosing(_rows(columns)) as rows:
                     await room.acquire()
                     async for row in rows:
-                        payload = await self._pack(row, fixed)  # now: a source may fill the same array again
+                        # Serialize the row immediately, because the iterable may reuse the same array for the next row.
+                        payload = await self._pack(row, fixed)
                         call = asyncio.create_task(self._backend.call_in_map(payload))
                         unread[call] = None
                         calls.put_nowait(call)
@@ -141,7 +143,8 @@ class BaseRemote(FunctionProxy, RemoteFunction):
                 del unread[call]
                 room.release()
                 yield result
-            await feeder  # raises what an iterable has raised, after the results before it
+            # If an iterable has failed, this raises its exception after all earlier results.
+            await feeder
         finally:
             await cancel_and_wait([feeder, *unread])
 
@@ -164,20 +167,24 @@ class BaseRemote(FunctionProxy, RemoteFunction):
 
 @exported_from("zmesh")
 class Remote(BaseRemote, Generic[P, R]):
-    """A proxy for a remote function, from ``AgentNetwork.remote``. Call it like the function, and await the result.
+    """A proxy for a remote function, from ``mesh.remote``. Call it like the function, and await the result.
 
-    A call raises ``InvalidArguments``, ``UnknownFunction``, the exceptions in the function's ``raises``, and the same
-    errors as ``Agent.request``.
+    A call raises ``InvalidArguments``, ``UnknownFunction``, ``RequestTimeout``, ``PeerLost``, an exception in the
+    function's ``raises``, or ``HandlerFailed`` for any other exception.
     """
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         return self._call(args, kwargs)
 
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
-        """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
+        """Call the function concurrently for each item, and yield the results in order, like the built-in ``map``.
 
-        Calls run concurrently, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
-        at its position. After an error, or when the reader stops, the remaining calls are cancelled.
+        The option ``ahead`` of ``remote`` limits the calls in progress. The first error is raised at its position.
+        After an error, or when the reader stops, the remaining calls are cancelled.
+
+        Args:
+            *columns: One iterable or async iterable for each positional parameter.
+            **fixed: Keyword arguments for every call, as in ``map(texts, words=10)``.
         """
         return self._map(_checked_columns(columns), fixed)
 
@@ -189,18 +196,33 @@ class Remote(BaseRemote, Generic[P, R]):
         return await self._all(args, kwargs)
 
     async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
-        """Start a job of a durable function. Returns once the job is stored, so this process may then exit.
+        """Start a job with these arguments. The function needs ``@zmesh.function(durable=True)``.
 
         If a job spawns other jobs, a replay returns the same child jobs. Of the options of ``remote``, ``priority``,
         ``delay_s``, ``start_at`` and ``time_limit_s`` apply.
 
-        Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
-        ``MinorityPartition``, after which the job may exist or not.
+        Returns:
+            A handle, whose ``result()`` waits for the job. The job is already stored, so this process may exit.
+
+        Raises:
+            InvalidArguments: The arguments do not fit the function.
+            MessageTooLarge: The serialized arguments are too large to store.
+            UnknownFunction: The mesh does not know the function.
+            BacklogFull: The function's queue or the store is full.
+            Refused: The access policy does not allow the call.
+            MinorityPartition: The Raft store is unavailable. The job may or may not exist.
         """
         return await self._spawn(None, args, kwargs)
 
     async def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
-        """Start a job with an id of your own. If a job with this id exists, return it, whatever its arguments."""
+        """Start a job like ``spawn``, but with an id of your own, so that the call is safe to repeat.
+
+        Args:
+            job_id: An id that is unique among the function's jobs. The function's arguments follow it.
+
+        Returns:
+            A handle to the new job, or to the existing job with this id, whatever that job's arguments are.
+        """
         return await self._spawn(checked_id(job_id), args, kwargs)
 
     def job(self, job_id: str) -> Job[R]:
@@ -257,20 +279,20 @@ class NamedCall(Coroutine[Any, Any, Any]):
         return self._remote._items(self._args, self._kwargs)
 
     def send(self, value: Any, /) -> Any:
-        """Internal. For asyncio, as for any coroutine."""
+        """Internal. asyncio calls this method of the coroutine protocol."""
         return self._begun().send(value)
 
     def throw(self, *error: Any) -> Any:
-        """Internal. For asyncio, as for any coroutine."""
+        """Internal. asyncio calls this method of the coroutine protocol."""
         return self._begun().throw(*error)
 
     def close(self) -> None:
-        """Internal. For asyncio, as for any coroutine."""
+        """Internal. asyncio calls this method of the coroutine protocol."""
         self._begun().close()
 
 
 def remote_for(backend: CallBackend) -> BaseRemote:
-    """See ``AgentNetwork.remote``."""
+    """Create the proxy that fits what is known about the backend's function."""
     if backend.callee.signature is None and backend.callee.info is None:
         return NamedRemote(backend)
     return RemoteStream(backend) if backend.callee.is_stream else Remote(backend)
@@ -279,11 +301,12 @@ def remote_for(backend: CallBackend) -> BaseRemote:
 async def retry_in_job(
     backend: CallBackend, error: Exception, to: int | Capability, elapsed_s: float, call: Callable[[], Awaitable[R]]
 ) -> R:
-    """Raise the error of a call, unless a job has made it. A job waits while the function has no worker."""
+    """Inside a job, retry a failed call while its function has no worker. Outside a job, raise the error."""
     job = RUNNING_JOB.get()
     if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
         raise error from None
-    token = RUNNING_JOB.set(None)  # ``call`` only raises, and the job repeats it
+    # Hide the job from ``call``, so that a failure is raised to this retry loop instead of starting a nested loop.
+    token = RUNNING_JOB.set(None)
     try:
         return await job.retry_call(backend.callee.name, error, call, backend.outage_limit_s(elapsed_s))
     finally:

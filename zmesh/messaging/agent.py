@@ -93,32 +93,34 @@ logger = logging.getLogger("zmesh.messages")
 
 
 _NORMAL: Final = MessagePriority.NORMAL
-_USUAL: Final = RequestSettings()
+_DEFAULT_SETTINGS: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
 _BYTES: Final = Encoding.BYTES
-_SECONDS: Final = (float, int)  # the types of a timeout; ``check_seconds`` refuses others
-ANNOUNCE_AGENT_S: Final = 1e-4  # between announcements, for each agent of the node
-MAX_AGENTS: Final = 10_000  # on one node
-NEWCOMER_S: Final = 5.0  # for the record of a new agent: it takes up to 1 s, in a large mesh up to 3 s
+# A timeout of any other type is validated by ``check_seconds``.
+_TIMEOUT_TYPES: Final = (float, int)
+# Each agent of the node adds this much to the minimum interval between two announcements.
+ANNOUNCE_AGENT_S: Final = 1e-4
+MAX_AGENTS: Final = 10_000  # The limit applies to each node.
+# An unannounced sender is remembered for this long. Its record arrives within 1 s, or 3 s in a large mesh.
+NEWCOMER_S: Final = 5.0
 SYSTEM_AGENT: Final = 0  # the sender of messages from the network itself
 
 
 @exported_from("zmesh")
 class Agent:
-    """An addressable actor on this node, made by ``AgentNetwork.register_agent``.
+    """A sender and receiver of byte messages, which ``AgentNetwork.register_agent`` creates.
 
-    An agent has an id, by which any agent of the mesh can reach it, and a mailbox, in which its messages wait for its
-    handler. It can ``send`` a message, ``request`` an answer, ``stream`` an answer in items, and ``publish`` to a
-    group.
+        agent = await network.register_agent()
+        answer = await agent.request(zmesh.Capability("shout"), b"hello")
 
-    Without a handler, iterate: ``async for message in agent``, and answer requests with ``await agent.reply(message,
-    ...)``.
+    An agent has an id, by which any agent of the mesh can reach it, and a mailbox, in which messages wait for its
+    handler. Without a handler, read them with ``async for message in agent``, and answer requests with ``reply``.
     """
 
     def __init__(
         self,
-        messenger: AgentManager,
+        manager: AgentManager,
         mailbox: Mailbox,
         capabilities: tuple[str, ...],
         metadata: Mapping[str, str],
@@ -136,21 +138,21 @@ class Agent:
         self._weight = weight
         self.queues: dict[str, str] = {}
         """Internal. The name of the agent's queue group in each group."""
-        self._manager = messenger
-        self._thread = messenger.thread
+        self._manager = manager
+        self._thread = manager.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
-        self._routes = MessageRoutes(messenger.max_message_bytes)
+        self._routes = MessageRoutes(manager.max_message_bytes)
         self._inline_bytes = self._routes.max_bytes
         self._by_agent = self._routes.by_agent
         self._by_capability = self._routes.by_capability
-        self._requester = messenger.requester_of(self)
-        self._timeout_s = messenger.request_timeout_s
-        self._max_bytes = messenger.max_message_bytes
-        self._groups = messenger.groups
-        self._pacer = messenger.pacer
-        self._durable = messenger.durable
-        self._tracing = messenger.tracing
+        self._requester = manager.requester_of(self)
+        self._timeout_s = manager.request_timeout_s
+        self._max_bytes = manager.max_message_bytes
+        self._groups = manager.groups
+        self._pacer = manager.pacer
+        self._durable = manager.durable
+        self._tracing = manager.tracing
         senders.add(self)
 
     async def send(
@@ -165,24 +167,31 @@ class Agent:
         sealed: bool = False,
         encoding: Encoding = _BYTES,
     ) -> Receipt:
-        """Send ``payload`` to an agent, or to one of those with a capability.
+        """Queue a message for one agent. This waits only under backpressure, and up to 0.25 s for a new connection.
 
-        Returns as soon as the message is queued. It waits only for credit, and up to 0.25 s for a new connection. The
-        receipt tells when the receiving node has the message. Raises ``UnknownAgent``, ``MessageTooLarge``,
-        ``NotJoined``, and ``PeerLost`` if the node is lost meanwhile.
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            priority: Which message goes first when several are waiting.
+            ttl_ms: Drop the message after it has been queued for this long. 0 means no limit.
+            message_type: A label for the receiver.
+            durable: Store the message on this machine's disk before returning. Even if nodes restart, it is then
+                redelivered until the handler succeeds, or until it expires or becomes a dead letter.
+            sealed: Encrypt the message end to end, also on disk, for this receiver on its current node, which verifies
+                the sender. For a durable message, that node may be offline as long as the registry lists it.
+            encoding: How the payload is encoded. The receiver finds this in ``message.encoding``.
 
-        ``encoding`` says how the payload is encoded. The receiver finds it in ``message.encoding``.
+        Returns:
+            A receipt. Await its ``delivered()`` or ``handled()`` to learn the outcome.
 
-        A ``durable`` message, of up to 1 MiB, is on this machine's disk when this returns. It is delivered even if
-        nodes restart, and handed to the handler again until the handler succeeds, or the message fails as
-        ``Receipt.handled`` describes. Raises ``JournalError`` as well.
-
-        A ``sealed`` message is encrypted for the node that the agent is on now, and stays encrypted in every journal:
-        only that node can open it, and only for this agent. That node verifies who has sealed it. If it is
-        durable too, the agent's node may be away, as long as this node still lists it. Raises ``UsageError`` if the
-        node runs an earlier version of zmesh.
+        Raises:
+            UnknownAgent: There is no such agent.
+            MessageTooLarge: The payload exceeds ``max_message_bytes``, or 1 MiB for a durable message.
+            PeerLost: The receiver's node was lost while this call waited.
+            JournalError: A durable message could not be stored.
+            UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
-        # The hot path. This is ``Outbox.append`` written out, because the call would cost as much as the work.
+        # The hot path. This is ``Outbox.append`` inlined, because the call would cost as much as the work.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if sealed:
             is_slow = durable or (self._tracing.is_on and self._tracing.applies())
@@ -207,21 +216,24 @@ class Agent:
             return await self._pacer.flush(receipt) if is_due else receipt
         try:
             route = self._by_agent.get(to)
-        except TypeError:  # a list has no hash
+        # An unhashable destination, such as a list, gets a clear error.
+        except TypeError:
             check_destination(to)
             raise
         # One condition with assignments: each attribute is read once, and only if the checks before it have passed.
         if (
             route is not None
             and priority is route.priority
-            and ttl_ms is route.ttl_ms  # a float that is equal would be an error
+            # Comparing by identity sends an equal float to the slow path, which rejects it.
+            and ttl_ms is route.ttl_ms
             and message_type is route.message_type
             and encoding is route.encoding
             and (budget := (outbox := route.outbox).budget) > 0
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
-                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)  # first: a new record group may take more
+                # Update the budget first, because opening a record group may reduce it further.
+                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 (route.payloads or outbox.open_record_group(route)).append(payload)
                 number = outbox.next_record
                 outbox.next_record = number + 1
@@ -244,17 +256,26 @@ class Agent:
         priority: MessagePriority = _NORMAL,
         **options: Unpack[RequestOptions],
     ) -> AgentMessage:
-        """Send a request to an agent, or to one of those with a capability, and wait for its answer.
+        """Send a request to one agent, and return its answer. If the caller stops waiting, the handler is cancelled.
 
-        ``timeout_s`` is ``NetworkConfig.request_timeout_s`` unless given. A request that a handler makes ends no later
-        than the request that it handles. If the caller stops waiting, the handler is cancelled. ``RequestOptions``
-        lists the other options. Raises ``RequestTimeout``, ``HandlerFailed``, ``PeerLost``, ``UnknownAgent``,
-        ``UsageError``.
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``. Inside a handler, the
+                deadline of the request being handled also applies.
+            priority: Which message goes first when several are waiting.
+            **options: Further ``RequestOptions``, such as ``idempotent`` and ``on_progress``.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            HandlerFailed: The handler raised an exception.
+            RequestTimeout: No answer came in time. The handler may have run.
+            PeerLost: The agent's node was lost before it answered. The handler may have run.
         """
         if get_ident() != self._thread_ident:
             self._thread.check()
         requester = self._requester
-        settings = _USUAL
+        settings = _DEFAULT_SETTINGS
         on_progress = None
         if options or priority is not _NORMAL:
             on_progress = options.pop("on_progress", None)
@@ -262,7 +283,7 @@ class Agent:
             settings = settings_of(_REQUEST, priority, options)
         if timeout_s is None:
             timeout_s = self._timeout_s if settings.idle_s == inf else inf
-        elif type(timeout_s) not in _SECONDS or not 0.0 < timeout_s < inf:
+        elif type(timeout_s) not in _TIMEOUT_TYPES or not 0.0 < timeout_s < inf:
             check_seconds(timeout_s=timeout_s)
         if DEADLINE.get() is not None:
             timeout_s = requester.requests.within_deadline(timeout_s)
@@ -302,19 +323,24 @@ class Agent:
         priority: MessagePriority = _NORMAL,
         encoding: Encoding = _BYTES,
     ) -> Stream:
-        """Request an answer in items: ``async for item in agent.stream(9, b"tell me"): ...``. Each item is bytes.
+        """Request a stream of byte strings: ``async for item in agent.stream(9, b"tell me"): ...``.
 
-        The handler is an async generator. It pauses when it is ``ahead`` items, or 1 MiB, ahead of the reader, and is
-        cancelled when the reader stops. If it raises, the reader first gets the items that it has yielded.
+        The handler is an async generator, and is cancelled when the reader stops. If it raises, the reader first gets
+        the earlier items. A timeout ends the stream with ``RequestTimeout``, and a lost node with ``PeerLost``. With
+        ``resume`` or ``idempotent``, failover begins as soon as the node is late with its acknowledgements.
 
-        ``timeout_s`` limits the whole stream, also the reading of items that wait; None sets no limit.
-        ``idle_timeout_s`` limits the time without an item or another keepalive; it is
-        ``NetworkConfig.request_timeout_s`` unless given. When either runs out, the stream ends with ``RequestTimeout``.
-
-        If the handler's node is lost, the stream ends with ``PeerLost``. With ``resume`` it continues instead, if the
-        handler is a ``zmesh.resumable`` one: from another agent with the capability, or from the same agent once it is
-        back. With ``idempotent`` another agent is asked, as long as no item has arrived. With either, another agent is
-        asked as soon as the node is late with its acknowledgements.
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes of the request.
+            timeout_s: The limit for the whole stream, including the reading of buffered items, or None for no limit.
+            idle_timeout_s: The longest time without an item or a keepalive. The default is ``request_timeout_s``.
+            resume: Continue the stream of a ``zmesh.resumable`` handler whose node is lost: from another agent with the
+                capability, or from the same agent once it is back.
+            idempotent: Ask another agent if the node is lost before the first item has arrived.
+            ahead: The handler pauses when it is this many items, or 1 MiB, ahead of the reader.
+            on_progress: Called with each progress report of the handler.
+            priority: Which message goes first when several are waiting.
+            encoding: How the payload is encoded.
         """
         self._manager.check_open(self)
         data = checked_payload(payload, self._max_bytes)
@@ -330,10 +356,14 @@ class Agent:
     async def reply(self, message: AgentMessage, payload: Answer = b"", *, encoding: Encoding = _BYTES) -> None:
         """Answer a request that was read by iterating over this agent, or confirm that a durable message is handled.
 
-        The payload may be an async generator: this returns when its items have been sent. They are joined into one
-        answer if the requester takes no items (``message.is_stream``). A durable message also counts as handled when
-        its reader asks for the next one. Raises ``UsageError`` for any other message, and for one that is already
-        answered. The requester finds ``encoding`` in the answer; the items of a stream have none.
+        Args:
+            message: The received message. Reading the next message also confirms a durable message.
+            payload: The answer. For an async generator, this call returns when its items have been sent. They are
+                joined into one answer unless ``message.is_stream`` is true.
+            encoding: How the answer is encoded. The items of a stream have no encoding.
+
+        Raises:
+            UsageError: The message is neither a request nor durable, or is already answered.
         """
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         await self._manager.reply(self, message, payload, encoding)
@@ -351,28 +381,34 @@ class Agent:
         durable: bool = False,
         encoding: Encoding = _BYTES,
     ) -> Receipt:
-        """Send to every other agent that has joined ``group``, by its name or by a pattern, on any node.
+        """Send bytes to every other agent that has joined a group. For typed values, use ``AgentNetwork.topic``.
 
-        ``key`` names the subject of the message: publishers can retain the last messages of each key
-        (``AgentNetwork.retain``). A message of higher ``priority`` overtakes those that wait, here and in mailboxes.
-        HIGH and CRITICAL ones also pass messages on their way, and need not wait for a slow member.
-        ``encoding`` says how the payload is encoded, so that typed subscribers, tools and browsers can decode it.
+        Args:
+            group: The name of the group (topic), without wildcards.
+            payload: The bytes to send.
+            key: What the message is about. ``AgentNetwork.retain`` keeps the last messages of each key.
+            priority: A higher priority overtakes waiting messages, here and in mailboxes. HIGH and CRITICAL messages
+                also overtake messages in transit, and need not wait for a slow member.
+            sealed: Encrypt the message, with a new key each time, for the nodes that have members now. Nodes that have
+                left cannot read it, nor can nodes that get it later as a retained message.
+            durable: Store a copy for each member and queue group before returning, and deliver it until it is handled.
+                Offline members that have not left get a copy too; if sealed, only while the registry lists their node.
+            encoding: How the payload is encoded, so that typed subscribers, tools and browsers can decode it.
 
-        A ``sealed`` message is encrypted, with a new key each time, for the nodes that have agents in the group now.
-        Nodes that have left cannot read it, nor can nodes that join later and get it as a retained message. It has no
-        ``key``. Raises ``UsageError`` for a pattern, ``MessageTooLarge`` above ``max_message_bytes``.
+        Returns:
+            A receipt. For a durable message, its ``handled()`` waits for all copies.
 
-        With ``durable``, this machine's disk has a copy for each member, and one for each queue, when this returns.
-        Each copy is delivered like a message sent with ``send(..., durable=True)``. Absent members get theirs too, if
-        they were in the group when this node last heard from them, and have not left since. ``Receipt.handled`` waits
-        for all of them. If the message is sealed too, absent members get a copy only while this node still lists
-        theirs. A durable message has up to 1 MiB. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message
-        has no receiver.
+        Raises:
+            UsageError: The name has a wildcard, or ``key`` is combined with ``sealed`` or ``durable``.
+            MessageTooLarge: The payload exceeds ``max_message_bytes``, or 1 MiB for a durable message.
+            UnknownAgent: A durable message has no receiver.
+            JournalError: A durable message could not be stored.
         """
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        if type(group) is not str:  # None would be the broadcast
+        # Without this check, None would broadcast the message.
+        if type(group) is not str:
             checked_group_name(group)
         agent_id = self.agent_id
         groups = self._groups
@@ -422,21 +458,23 @@ class Agent:
     async def join_group(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
     ) -> None:
-        """Receive what is published to ``group``. Returns when every node known now sends the group's messages here.
+        """Subscribe to a group (topic). Returns when every known node sends the group's messages here.
 
-        A group's name has tokens between dots. In a pattern ``*`` stands for any one token, and a last ``>`` for all
-        the rest: ``sensors.*.temp``, ``sensors.>``. ``message.group`` is the name that a message was published to.
+        Joining again replaces the options. Retained messages have ``message.retained`` set, and new messages follow
+        without a gap or a duplicate. Each join that asks for retained messages gets them again.
 
-        With ``last_values``, the agent first gets all messages that publishers retain for the group; with ``last``,
-        only that many of each name and publisher, the latest ones. ``message.retained`` is true for them. New messages
-        follow without a gap, and none is delivered twice. If the agent joins again, by this or another name that
-        includes the group, it gets the retained messages again. Raises ``UsageError``.
+        Args:
+            group: Tokens separated by dots. ``*`` matches one token, and a final ``>`` the rest: ``sensors.*.temp``.
+                ``message.group`` is the name that a message was published to.
+            last: First receive this many of the latest retained messages of each name and publisher.
+            last_values: First receive all retained messages.
+            queue: The name of a queue group, of which exactly one member gets each message. Publishers learn of a new
+                member with the next heartbeats. Queue groups get no retained messages.
+            newest: Receive one message at a time: the newest of each name, publisher, key and priority. Publishers
+                never wait for this agent. Older messages are dropped, and counted as ``lost_superseded``.
 
-        With ``newest``, the agent gets one message at a time: when it is ready, the newest of a name, publishing agent,
-        key and priority. No publisher waits for it. Older messages are dropped, and counted as ``lost_superseded``.
-
-        Exactly one member of each ``queue`` gets each message. Publishers learn of a new member with the next
-        heartbeats. Queues get no retained messages. An agent is in a group in one way, the one it has chosen last.
+        Raises:
+            UsageError: The name or the combination of options is invalid.
         """
         self._manager.check_open(self)
         await self._groups.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
@@ -463,7 +501,7 @@ class Agent:
 
     @property
     def capabilities(self) -> tuple[str, ...]:
-        """The names of what the agent can do. Setting them announces them, as for ``metadata`` and ``weight``."""
+        """The service names under which the agent receives messages. Each assignment is announced to the mesh."""
         return self._capabilities
 
     @capabilities.setter
@@ -662,15 +700,17 @@ class AgentManager:
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
         durable.locator = self.recipients
         self._records: dict[int, AgentRecord] = {}  # by agent id
-        # Agents that have sent a message here before their node's record named them: the node, and when the entry
-        # expires.
+        # An agent's first message can arrive before its record. This maps such agents to their node and an expiry time.
         self._newcomers: dict[int, tuple[str, float]] = {}
         self._announcing: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
-        self._key_expiry: asyncio.TimerHandle | None = None  # set while agents may have session keys
-        self.routing: dict[Agent, None] = {}  # agents with cached routes
-        self._labelled = MessageRoutes(runtime.max_message_bytes)  # those of ``send_message``
-        self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
+        # This timer runs while agents may have session keys.
+        self._key_expiry: asyncio.TimerHandle | None = None
+        self.routing: dict[Agent, None] = {}  # These agents have cached routes.
+        # ``send_message`` has its own route cache, because it belongs to no agent.
+        self._labelled = MessageRoutes(runtime.max_message_bytes)
+        # The generator is seeded, so that simulations are reproducible.
+        self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
         self._left = False
@@ -700,9 +740,9 @@ class AgentManager:
         names = checked_capabilities(capabilities)
         _check_agent(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
-        usual = self._handler_concurrency
+        default = self._handler_concurrency
         has_handler = handler is not None
-        concurrency = checked_concurrency(concurrency, usual, mailbox_limit, overflow, has_handler=has_handler)
+        concurrency = checked_concurrency(concurrency, default, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self._agents:
             raise AgentExists(f"agent {agent_id} is already registered on this node")
         if len(self._agents) >= MAX_AGENTS:
@@ -772,12 +812,12 @@ class AgentManager:
         return self._runtime.clock() - began
 
     async def _ttl_once_known(self, agent: Agent, to: int | Capability, ttl_ms: int) -> int:
-        """``_until_known`` for a message. Returns what is left of its ttl."""
+        """Wait until a starting node knows the destination, and return the message's remaining TTL."""
         waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
         return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
 
     def requester_of(self, agent: Agent) -> Requester:
-        """What sends the requests of a new agent."""
+        """Create the ``Requester`` that sends the requests of a new agent."""
 
         def outbox_to(to: int) -> Outbox:
             outbox = self._outbox_to(to)
@@ -802,7 +842,7 @@ class AgentManager:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
-        """See ``AgentNetwork.routes``."""
+        """List the routing data of the agents with a capability."""
         return self.router.routes(capability)
 
     def _free_id(self) -> int:
@@ -824,7 +864,7 @@ class AgentManager:
     def announce(self, agent_id: int) -> None:
         """Announce that an agent was registered, changed or closed. This node's registry changes at once.
 
-        The announcement lists all agents of the node. So changes are collected first: the more agents, the longer.
+        The announcement lists all agents of the node, so changes are batched for a time that grows with their number.
         """
         agent = self._agents.get(agent_id)
         if agent is None:
@@ -860,7 +900,7 @@ class AgentManager:
         self._labelled.clear()
         if self._newcomers:
             home_of = self._registry.home_of
-            self._newcomers = {one: where for one, where in self._newcomers.items() if home_of(one) is None}
+            self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if home_of(sender) is None}
         self.router.mesh_changed()
         self.durable.mesh_changed()
 
@@ -891,7 +931,8 @@ class AgentManager:
         tracing = self.tracing
         from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
-        if span is None or not span.is_recording():  # only its headers matter
+        # A span that is not recorded only contributes headers, so a cached route can be used.
+        if span is None or not span.is_recording():
             trace = tracing.headers(span)
             if receipt := agent._routes.try_send(
                 from_agent, to, payload, priority, ttl_ms, message_type, encoding, trace
@@ -911,7 +952,7 @@ class AgentManager:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Receipt:
-        """Send a message that the hot path cannot: the first to its agent, a large one, or one without credit."""
+        """Send a message on the slow path, because it has no cached route, is large, or must wait for credit."""
         data = checked_payload(payload, self._runtime.max_message_bytes)
         if not self._peers.is_synced:
             check_options(agent.agent_id, message_type, priority, ttl_ms, encoding)
@@ -972,7 +1013,8 @@ class AgentManager:
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
                 else:
                     continue
-            except PeerLost:  # the message has not left, or not all of it, so another agent can have it
+            # The message has not been sent completely, so another agent can safely receive it.
+            except PeerLost:
                 if outbox.closed is not None and self._is_current(outbox):
                     raise
                 ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000)) if ttl_ms else 0
@@ -988,7 +1030,8 @@ class AgentManager:
         """
         if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
-        route = route.copy()  # waiting uses up its ttl
+        # Waiting reduces the route's TTL, which must not affect the cached route.
+        route = route.copy()
         ttl_ms = route.ttl_ms
         to_node = route.outbox.origin.node_id
         expires_at = self._runtime.clock() + ttl_ms / 1000
@@ -1027,7 +1070,7 @@ class AgentManager:
         return outbox.append(route, payload)
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Subtract the time waited from the ttl of a route that is this message's own."""
+        """Subtract the time waited from the route's TTL. No other message may share the route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 
@@ -1066,7 +1109,8 @@ class AgentManager:
         data = checked_payload(payload, self._runtime.max_message_bytes)
         sealer = self._runtime.sealer
         purpose = purpose_of_message(from_agent, to_agent)
-        if is_durable:  # without a session key: the reader may be downgraded while the message is stored
+        # Durable messages use no session key, because the reader may be downgraded while the message is stored.
+        if is_durable:
             data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
             return await self.durable.send(
@@ -1079,7 +1123,8 @@ class AgentManager:
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
         route = self._route(from_agent, to_agent, message_type, priority, ttl_ms, encoding)
         route.message_type += SEALED
-        if route.outbox is not self.local and len(data) > INLINE_BYTES:  # a peer would end the session over it
+        # Sealing enlarges the message, and a peer ends the session if it receives an oversized message.
+        if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
         if key is not None:
             agent._routes.sealed[to_agent] = SealedRoute(route, key, message_type)
@@ -1135,7 +1180,7 @@ class AgentManager:
         return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, encoding, to)
 
     async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
-        """See ``AgentNetwork.broadcast_message``."""
+        """Send a message from the system agent to every agent of the mesh."""
         is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, encoding=encoding)
         return await self.pacer.flush(receipt) if is_due else receipt
@@ -1177,7 +1222,7 @@ class AgentManager:
         return await self.pacer.flush(receipt) if is_due else receipt
 
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
-        """See ``Agent.reply``."""
+        """Answer a request that an agent has read by iteration, or confirm a durable message."""
         self.thread.check()
         max_bytes = self._runtime.max_message_bytes
         if isinstance(payload, AgentMessage):
@@ -1235,10 +1280,10 @@ class AgentManager:
 
     def forget_senders(self, node_id: str) -> None:
         """Forget the senders on a node that is gone."""
-        self._newcomers = {one: where for one, where in self._newcomers.items() if where[0] != node_id}
+        self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if entry[0] != node_id}
 
     def _check_alive(self, node_id: str) -> None:
-        """Raise ``PeerLost`` if the node is considered dead, unless a new agent of its next process has just sent."""
+        """Raise ``PeerLost`` if the node is considered dead, unless a new agent on it has just sent a message."""
         if all(node_id != home for home, _ in self._newcomers.values()):
             self._registry.check_alive(node_id)
 
@@ -1255,7 +1300,7 @@ class AgentManager:
     def _is_current(self, outbox: Outbox) -> bool:
         return outbox is self.local or outbox in self._links.all()
 
-    # -- the end -------------------------------------------------------------------------------------------------------
+    # -- shutdown ------------------------------------------------------------------------------------------------------
 
     def close(self, error: NetworkError) -> None:
         """Close all agents, because the node leaves."""
@@ -1280,7 +1325,7 @@ def _check_agent(
     health: object,
     weight: object,
 ) -> None:
-    """Raises ``ConfigurationError``."""
+    """Raise ``ConfigurationError`` if one of an agent's settings is invalid."""
     if not is_agent_id(agent_id):
         raise ConfigurationError(f"agent id {agent_id!r} must be an integer from 0 to 2**64 - 1")
     if metadata is not None and not isinstance(metadata, Mapping):

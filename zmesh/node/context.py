@@ -61,7 +61,13 @@ class StepCaller(Protocol):
 class Context(ContextParameter):
     """Information about the current call or job, and the API for a job's steps.
 
-    If a function's first parameter has this type, zmesh supplies the argument, and callers omit it.
+        @zmesh.function(durable=True)
+        async def ship(context: zmesh.Context, order: str) -> str:
+            await context.step(charge, order, context.key("pay"))
+            return await context.step(print_label, order)
+
+    If a function's first parameter has this type, zmesh supplies the argument, and callers omit it. After a crash, a
+    job is replayed from the top, and finished steps return their recorded results. So put side effects into steps.
     """
 
     def __init__(self, network: AgentNetwork, call: Invocation) -> None:
@@ -173,11 +179,20 @@ class Context(ContextParameter):
     @overload
     def step(self, work: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
     def step(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Call a local or remote function, and record its result or exception. A replay gets the recorded outcome.
+        """Call a function and record its outcome, so that a replay skips the call: ``await context.step(pay, order)``.
 
         On replay, a step is matched by its function's qualified name, its arguments, and the number of identical steps
-        before it. Its changes to the arguments are recorded, and the job gets a copy of the result. A sync function
-        runs in a thread. Outside a job, this method just calls ``work``. Raises ``UsageError``, ``MessageTooLarge``.
+        before it. Its changes to the arguments are recorded too. Outside a job, this method just calls ``work``.
+
+        Args:
+            work: A local or remote function, followed by its arguments. A sync function runs in a thread.
+
+        Returns:
+            A copy of the function's result. An exception is recorded too, and raised again on replay.
+
+        Raises:
+            UsageError: The step cannot be recorded, for example because its result cannot be serialized.
+            MessageTooLarge: The result is too large to store.
         """
         return self._step(None, NO_RETRIES, work, *args, **kwargs)
 
@@ -230,12 +245,21 @@ class Context(ContextParameter):
         id: str | None = None,  # noqa: A002  # as in JobStatus
         timeout_s: float | None = None,
     ) -> Coroutine[Any, Any, Any]:
-        """Suspend the job until somebody answers with a value of the type ``kind``, and return that answer.
+        """Suspend the job until ``Job.answer`` provides a value, and return it: ``await context.input("Ship?", bool)``.
 
         The answer is checkpointed like a step. The job does not use a concurrency slot while it waits, and can wait for
-        only one answer at a time. An ``id`` becomes the ``question_id``, under which the question can be answered
-        before it is asked. Raises ``TimeoutError`` once ``timeout_s`` has passed since the first attempt asked,
-        ``MessageTooLarge``, and ``UsageError``, for example outside a job.
+        only one answer at a time.
+
+        Args:
+            question: The prompt, which appears in the job's status.
+            kind: The type of the answer.
+            id: The ``question_id``, under which the question can be answered before it is asked.
+            timeout_s: How long to wait, counted from when the first attempt asked, or None for no limit.
+
+        Raises:
+            TimeoutError: Nobody answered in time. This is the built-in exception, not ``RequestTimeout``.
+            MessageTooLarge: The question is too large to store.
+            UsageError: An argument is invalid, or the function is not running as a job.
         """
         from zmesh.functions.context import Question
 

@@ -67,7 +67,8 @@ from zmesh.topics.local import LocalTopics
 from zmesh.topics.server import SubscriberServer
 from zmesh.topics.topic import Topic
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# These modules are imported on first use, so that short-lived nodes start faster.
+if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
     from zmesh.functions.jobs.handle import Jobs
     from zmesh.state.state import State
@@ -85,7 +86,8 @@ T = TypeVar("T")
 def _explain_fd_limit() -> Iterator[None]:
     try:
         yield
-    except Exception as error:  # ZeroMQ's errors have a number too
+    # ZeroMQ's errors have an ``errno`` too, but are not instances of ``OSError``.
+    except Exception as error:
         if getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
             raise
         raise ConfigurationError(
@@ -96,18 +98,26 @@ def _explain_fd_limit() -> Iterator[None]:
 
 @exported_from("zmesh")
 class AgentNetwork(RemoteFactory, Messenger):
-    """One node of a mesh.
-
-    ``join_network`` starts the node and ``leave_network`` stops it; ``async with`` does both.
+    """A node of a mesh that runs in your asyncio program, and can both serve and call.
 
         async with zmesh.AgentNetwork() as network:
-            agent = await network.register_agent(capabilities=["summarize"], handler=summarize)
+            await network.serve(greet)
+            print(await network.remote(greet)("Ada"))
+
+    ``join_network`` starts the node and ``leave_network`` stops it; ``async with`` does both. Most methods raise
+    ``NotJoined`` while the node is not running. A program that serves nothing can use ``zmesh.AsyncClient`` instead.
     """
 
-    _delays_state: ClassVar[bool] = False  # see ``Node``
+    # A subclass sets this flag to start the shared state on first use, instead of when the node joins.
+    _delays_state: ClassVar[bool] = False
 
     def __init__(self, config: NetworkConfig | None = None, planes: Environment | None = None) -> None:
-        """``planes`` is the node's environment: real sockets, or a simulation's. Raises ``ConfigurationError``."""
+        """Create a node, which starts with ``async with`` or ``join_network``.
+
+        Args:
+            config: The node's settings. By default, they come from the ``ZMESH_*`` variables.
+            planes: A simulation's environment, which replaces real sockets and disks.
+        """
         self._environment = planes
         self.config = _checked(config) if config is not None else NetworkConfig()
         """The settings of this node."""
@@ -161,7 +171,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def _start(self, addresses: Sequence[str]) -> Node:
         environment = self._environment
         if environment is None:
-            load("zmesh.node.real_environment")  # not at the top: a simulated network does not need sockets
+            # The import is deferred, because a simulated network needs no sockets.
+            load("zmesh.node.real_environment")
             from zmesh.node.real_environment import ZmqEnvironment
 
             environment = ZmqEnvironment()
@@ -183,9 +194,11 @@ class AgentNetwork(RemoteFactory, Messenger):
         return node
 
     async def _stop(self, node: Node) -> None:
-        leaving = asyncio.current_task()  # perhaps the task of a handler
+        # The calling task may be a handler, which the shutdown must not wait for.
+        leaving = asyncio.current_task()
         try:
-            await node.finish(leaving)  # work that ends now may still use the network
+            # ``_node`` stays set during this call, because work that is finishing may still use the network.
+            await node.finish(leaving)
         finally:
             self._node = None
             self._functions.close()
@@ -206,7 +219,8 @@ class AgentNetwork(RemoteFactory, Messenger):
                     await self._stop(self._node)
                 finally:
                     self._incidents.close()
-                    self._incidents = EventStream()  # for the next time the network is joined
+                    # The network may be joined again, and then needs an open stream.
+                    self._incidents = EventStream()
 
     async def __aenter__(self) -> Self:
         await self.join_network()
@@ -230,19 +244,23 @@ class AgentNetwork(RemoteFactory, Messenger):
         health: HealthCheck | None = None,
         middleware: Sequence[Middleware] = (),
     ) -> Agent:
-        """Let the mesh call a function, a bound method or a generator. A plain ``def`` runs in threads of its own.
+        """Serve a function, a subscriber or an actor on this node: ``await network.serve(greet)``.
 
-        ``name`` and ``concurrency`` replace those of ``@zmesh.function``. ``agent_id`` and ``health`` are those of
-        ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
-        have arrived finish. A durable function takes jobs too, and hands them over then. Raises ``UsageError``, which
-        names a parameter whose type cannot be serialized, and ``NotJoined``.
+        Args:
+            function: A function, bound method or generator, a ``@zmesh.subscriber``, or a ``@zmesh.actor`` class. A
+                plain ``def`` runs in its own threads. An actor takes no option except ``middleware``.
+            name: The name that callers use. It overrides the decorator's.
+            concurrency: How many calls this worker runs at a time. It overrides the decorator's.
+            agent_id: The id of the function's agent. The default is an unused id.
+            health: A periodic check. The worker is chosen for calls only while the check passes.
+            middleware: ``@zmesh.middleware`` functions that surround each call, job and step, the first outermost.
 
-        ``middleware`` runs around each call, job and step, the first one outermost: see ``zmesh.middleware``.
+        Returns:
+            The serving agent. ``await agent.close()`` stops serving, lets the calls that have arrived finish, and hands
+                jobs and an actor's keys over to other nodes.
 
-        A function with ``@zmesh.subscriber`` is subscribed to its topic instead.
-
-        A class with ``@zmesh.actor`` is served with all its methods, and takes only ``middleware``. Closing the
-        returned agent hands its keys over to the other nodes that serve the class.
+        Raises:
+            UsageError: An option is invalid, or the type of a parameter cannot be serialized.
         """
         if (actor := actor_options_of(function)) is not None:
             if any(option is not None for option in (name, concurrency, agent_id, health)):
@@ -267,7 +285,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
         The list waits for discovery, and for up to 1.5 s for a node that has just started and serves nothing yet.
         A function is left out while none of its workers describes it within a second. If workers serve different
-        versions, the description is the one that most of them have, and of equals the oldest. A client that asks for a
+        versions, the description is the most common one, or the oldest in case of a tie. A client that asks for a
         ``name`` waits for nodes that are running but slow, and raises ``RequestTimeout`` after ``request_timeout_s``.
         """
         peers = self._node_on_loop.initial_sync
@@ -281,7 +299,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     @property
     def jobs(self) -> Jobs:
-        """The jobs of all functions, by their names. Raises ``NotJoined``."""
+        """Spawn, find, list, retry and cancel jobs by function name. Raises ``NotJoined``."""
         return self._functions.jobs.api
 
     # -- agents and messages -------------------------------------------------------------------------------------------
@@ -300,28 +318,32 @@ class AgentNetwork(RemoteFactory, Messenger):
         concurrency: int | None = None,
         payload_views: bool = False,
     ) -> Agent:
-        """Add an agent to this node and announce it to the mesh. Without an ``agent_id``, it gets an unused one.
+        """Create an agent that sends and receives bytes, announce it to the mesh, and return it.
 
-        ``handler(message) -> bytes | None`` is called for every message. It is a function or a coroutine function, and
-        its return value answers a request. A plain function blocks the node's event loop while it runs, so do slow work
-        in a coroutine function with ``await asyncio.to_thread(...)``. Without a handler, iterate over the agent.
+            await network.register_agent(capabilities=["shout"], handler=lambda message: message.payload.upper())
 
-        With a ``health`` check, the agent is chosen by capability only while the check passes. While it fails, the
-        agent is listed as INACTIVE, and still receives messages sent to its id or its groups. ``weight``, from 1 to
-        65,535, is the agent's share of the messages sent with ``Choice.WEIGHTED``.
+        Args:
+            agent_id: The agent's address, from 0 to 2**64 - 1. The default is an unused id.
+            capabilities: Service names. Messages to a ``Capability`` are load-balanced across the agents that have it.
+            handler: A function or coroutine function that gets each message, and returns bytes or None as the answer. A
+                plain function blocks the event loop, so do slow work in a coroutine with ``asyncio.to_thread``. Without
+                a handler, iterate over the agent.
+            metadata: Strings that other nodes can read in the registry.
+            health: A periodic check. While it fails, the agent is INACTIVE and is not chosen by capability, but still
+                receives messages sent to its id or its groups.
+            weight: The agent's share of the messages sent with ``Choice.WEIGHTED``, from 1 to 65,535.
+            mailbox_limit: How many messages may wait. The mailbox also holds at most a quarter of ``window_bytes``.
+            overflow: Whether a full mailbox makes its senders wait, which delays no other agent, or drops messages.
+                Dropped messages are counted as ``lost_overflow``, and dropped requests fail with ``MailboxFull``.
+            concurrency: How many handlers may run at a time. The default is ``NetworkConfig.handler_concurrency``, but
+                with DROP_OLDEST and DROP_NEWEST no more than ``mailbox_limit``.
+            payload_views: Accept payloads of 16 KiB or more from this machine as a read-only ``memoryview`` of shared
+                memory, which saves a copy. A view stays valid while you keep any part of it. Copy payloads that you
+                keep for long: the sender has only 8 slots for payloads above 96 KiB, and then uses a slower path.
 
-        The mailbox holds up to ``mailbox_limit`` messages and a quarter of ``window_bytes``. When it is full,
-        ``overflow`` decides whether senders wait (BLOCK, which does not delay messages to other agents) or messages are
-        dropped. Dropped messages are counted as ``lost_overflow``, and dropped requests fail with ``MailboxFull``.
-
-        At most ``concurrency`` calls of the handler run at a time; further messages wait in the mailbox. The default is
-        ``NetworkConfig.handler_concurrency``, but with DROP_OLDEST and DROP_NEWEST no more than ``mailbox_limit``.
-
-        With ``payload_views``, the payload of a message from another process on this machine may be a read-only
-        ``memoryview`` of shared memory. This saves a copy for payloads from 16 KiB on. The view stays valid and
-        unchanged for as long as you keep it or a part of it. Copy payloads that you keep for long
-        (``bytes(message.payload)``): the sender has only 8 slots for payloads above 96 KiB, and uses a slower path when
-        all are taken. Raises ``AgentExists``, ``ConfigurationError``, ``NotJoined``.
+        Raises:
+            AgentExists: This node already has an agent with that id.
+            ConfigurationError: An argument is invalid.
         """
         agent = self._node_on_loop.agent_manager.register(
             agent_id,
@@ -347,9 +369,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         return LocalMessages(self._functions)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
-        """Send a message with its own id, timestamp, type, priority and ``ttl``, which is in milliseconds.
+        """Queue a message that you have built, with its own id, timestamp and ``ttl`` in ms, and return its receipt.
 
-        Raises as ``Agent.send`` does.
+        Raises ``UnknownAgent``, ``MessageTooLarge``, or ``PeerLost`` if the receiver's node is lost during the call.
         """
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
@@ -387,11 +409,14 @@ class AgentNetwork(RemoteFactory, Messenger):
     # -- encryption for chosen nodes -----------------------------------------------------------------------------------
 
     def seal(self, data: bytes, readers: Sequence[str], purpose: str = "") -> bytes:
-        """Encrypt data so that only the named nodes can read it, wherever it is published, retained or stored.
+        """Return ``data`` encrypted so that only the named nodes can read it, wherever it is published or stored.
 
-        A reader decrypts it with ``unseal`` and the same ``purpose``. For messages to one agent and for shared values,
-        ``Agent.send(sealed=True)`` and ``State.put(readers=...)`` are simpler. Raises ``UsageError`` for a node that is
-        not in the mesh now, ``NotJoined``.
+        For messages and shared values, ``Agent.send(sealed=True)`` and ``State.put(readers=...)`` are simpler.
+
+        Args:
+            data: The bytes to encrypt.
+            readers: The names of nodes that are in the mesh now. Any other name raises ``UsageError``.
+            purpose: A label that a reader must also pass to ``unseal``.
         """
         if not isinstance(data, bytes):
             raise UsageError(f"only bytes can be sealed (end-to-end encrypted), not {type(data).__name__}")
@@ -416,23 +441,17 @@ class AgentNetwork(RemoteFactory, Messenger):
         return await self._node_on_loop.durable.dead_letters()
 
     async def replay_dead_letters(self, letters: Iterable[int], *, to: int | Capability | None = None) -> int:
-        """Deliver dead letters again, by their ``letter`` numbers. Returns how many.
+        """Deliver dead letters again, by their ``letter`` numbers, and return how many there were.
 
-        Raises the same errors as ``dead_letters``.
-
-        With ``to``, they go to another agent, or to one with that capability. They keep their message ids, and their
-        sender is the agent that could not handle them. Raises ``UnknownAgent``, and ``UsageError`` for a sealed
-        message.
+        With ``to``, they go to another agent id or capability. They keep their message ids, and their sender is the
+        agent that failed. Raises ``JournalError``, ``UnknownAgent``, or ``UsageError`` if ``to`` gets a sealed message.
         """
         replayed = await self._node_on_loop.durable.replay(letters, to)
         self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
         return replayed
 
     async def purge_dead_letters(self, letters: Iterable[int] | None = None) -> int:
-        """Delete dead letters, or all of them if ``letters`` is None. Returns how many.
-
-        Raises as ``dead_letters`` does.
-        """
+        """Delete dead letters by their numbers, or all for None, and return how many. Raises ``JournalError``."""
         purged = await self._node_on_loop.durable.purge(letters)
         self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_PURGED, purged)
         return purged
@@ -464,7 +483,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         return unfinished
 
     async def end_maintenance(self, node_id: str, timeout_s: float = 5.0) -> None:
-        """End the maintenance of a node. Raises the same errors as ``drain``."""
+        """Let a drained node accept work again. Raises ``Refused``, ``PeerLost`` or ``RequestTimeout``."""
         if node_id == self.node_id:
             self.set_maintenance(False)
         else:
@@ -499,9 +518,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         return self._joined.coordination
 
     async def sync_state(self, state: DistributedState) -> DistributedState:
-        """Write a value with its own ``consistency_level``, and return the written value.
+        """Write a value at its own ``consistency_level``, and return it with its version, vector clock and replicas.
 
-        Raises as ``State.sync`` does.
+        Raises ``MinorityPartition`` if too few nodes answer in time. The write may still take effect.
         """
         return await self.state.sync(state)
 
@@ -550,8 +569,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def function_history(self, name: str | None = None) -> list[FunctionHistory]:
         """The rate, errors, latency and queue of all functions over the last hour; with ``name``, of that one.
 
-        The first call fetches the hour from the running nodes. From then on, busy nodes report to this one every 5 s,
-        and their numbers remain when they end. Raises ``NotJoined``.
+        The first call fetches the hour from the running nodes. From then on, busy nodes report here every 5 s,
+        and their numbers are kept after they stop. Raises ``NotJoined``.
         """
         return await self._node_on_loop.history.read(name)
 
@@ -612,21 +631,27 @@ class AgentNetwork(RemoteFactory, Messenger):
         machines: int = 1,
         ephemeral: bool = False,
     ) -> str:
-        """Create a join string, with which ``machines`` machines can join the mesh within ``valid_s`` seconds.
+        """Return a secret join string, which admits a machine to the mesh: ``zmesh-node --join STRING``.
 
-        It is a secret, and each machine can use it once. ``free_name`` is the name of a machine that has lost its keys:
-        the next machine that joins may take it. ``roles``, such as ``["guest"]``, are written into the new machine's
-        certificate, and a policy defines what they may do. ``ephemeral`` machines, such as containers and CI runners,
-        never vote, and are forgotten after they have gone. Raises ``KeystoreError`` if this machine has no share in the
-        authority, ``UsageError``, ``NotJoined``.
+        Args:
+            valid_s: How long the string can be used.
+            free_name: The name of a machine that has lost its keys. The next machine that joins may take that name.
+            roles: Roles for the new machine's certificate, such as ``["guest"]``. A policy defines what they may do.
+            machines: How many machines can use the string, once each.
+            ephemeral: Admit short-lived machines such as containers, which never vote and are forgotten once gone.
+
+        Raises:
+            KeystoreError: This machine has neither the root CA key nor a delegation.
         """
         return self._joined.administrator.invite(valid_s, free_name, roles, machines, ephemeral=ephemeral)
 
     async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
         """Withdraw an invitation, by its id in ``inventory`` or by its join string.
 
-        Machines that have already joined remain members. The withdrawal takes effect once it reaches the machine that
-        created the invitation. Returns and raises as ``revoke`` does.
+        Machines that have joined remain members. The withdrawal takes effect once it reaches the inviting machine.
+
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, _, now_ms: authority.withdraw(invitation, now_ms), timeout_s
@@ -635,8 +660,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
         """List the machines that were admitted and not forgotten, and the invitations, without their secrets.
 
-        Asks the other holders of the authority, and ``reach`` names those that did not answer. If a policy is in force,
-        they only answer holders and those who may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
+        Asks the other CA machines, and ``reach`` names any that did not answer. If a policy is in force, they only
+        answer CAs and machines that may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._synced_node()
@@ -645,19 +670,26 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
         """Replace the roles of a machine, even if it is offline. Its open operations are authorized again.
 
-        Returns and raises as ``revoke`` does.
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.set_roles(node, roles, members, now_ms), timeout_s
         )
 
     async def revoke(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Remove a machine from the mesh, by its name or the fingerprint of its key. ``reinstate`` undoes it.
+        """Remove a machine from the mesh, and withdraw the open invitations that it used. ``reinstate`` readmits it.
 
-        Invitations that it has used, and that are still good for others, are withdrawn. Returns once all running nodes
-        have the revocation in force and on their disks, or after ``timeout_s``. ``reach`` of the result names the
-        machines that do not: they learn of it when they return. Raises ``KeystoreError`` if this machine has no share
-        in the authority or cannot store the decision, ``UsageError``, ``NotJoined``.
+        Args:
+            node: The machine's name, or the fingerprint of its key.
+            timeout_s: How long to wait until all running nodes enforce the revocation and have stored it.
+
+        Returns:
+            An outcome whose ``reach`` names the machines that were not reached. They catch up when they return.
+
+        Raises:
+            KeystoreError: This machine is not a CA, or cannot store the revocation.
+            UsageError: The machine cannot be revoked, for example because it is unknown.
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.revoke(node, members, now_ms), timeout_s
@@ -667,7 +699,10 @@ class AgentNetwork(RemoteFactory, Messenger):
         """Forget a machine that is gone for good, by its name or the fingerprint of its key.
 
         Its certificate is cancelled, its name is freed, and no command waits for it any more. Unlike ``revoke``, this
-        leaves its invitation open, so the machine can join again. Returns and raises as ``revoke`` does.
+        leaves its invitation open, so the machine can join again.
+
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.forget(node, members, now_ms), timeout_s
@@ -690,19 +725,31 @@ class AgentNetwork(RemoteFactory, Messenger):
         return await node.recovery.recover(dry_run=dry_run, timeout_s=timeout_s)
 
     async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Readmit a machine that was revoked by mistake, with its keys. Returns and raises as ``revoke`` does."""
+        """Readmit a machine that was revoked by mistake, with its existing keys.
+
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
+        """
         return await self._node_on_loop.administrator.administer(
             lambda authority, _, now_ms: authority.reinstate(node, now_ms), timeout_s
         )
 
     async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Allow another member to invite, certify and revoke machines. Returns and raises as ``revoke`` does."""
+        """Give another member a CA delegation, with which it can invite, certify and revoke machines.
+
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
+        """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.give_authority(node, members, now_ms), timeout_s
         )
 
     async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Withdraw a node's CA delegation. It stays a member. Returns and raises as ``revoke`` does."""
+        """Withdraw a machine's CA delegation. The machine stays a member.
+
+        The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
+        ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
+        """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.take_authority(node, members, now_ms), timeout_s
         )
@@ -719,8 +766,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
 
-        ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count what
-        this one would decide otherwise; an empty text ends that, and so does applying a policy. Returns once all nodes
+        ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count where
+        the new policy would differ, until an empty text is observed or a policy is applied. Returns once all nodes
         that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
         ``PolicyError``, ``KeystoreError`` if this machine is not a CA, ``NotJoined``.
         """
@@ -732,16 +779,16 @@ class AgentNetwork(RemoteFactory, Messenger):
         return await node.policy.status()
 
     async def policy_history(self) -> list[PolicyOrder]:
-        """The last 50 policies that were in force, the present one first. To go back, apply the text of one.
+        """List the last 50 policies, the current one first. To roll back, apply the text of an earlier policy.
 
-        This machine has those that it has enforced. The nodes that are up add theirs, if the policy lets this one
+        The list has the policies that this machine has enforced. Running nodes add theirs if this machine may
         ``administer``. Raises ``KeystoreError``, ``NotJoined``.
         """
         node = await self._synced_node()
         return await node.policy.history()
 
     def authority(self) -> list[AuthorityMember]:
-        """List the nodes that hold the mesh authority, as far as this node knows, and whether they run.
+        """List the known nodes that have the root CA key or a delegation, and whether they are running.
 
         Raises ``NotJoined``.
         """
@@ -756,7 +803,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         return self._node_on_loop.policy.explain(question)
 
     def allows_roles(self, roles: Sequence[str] | None, act: Act, target: str | int) -> bool:
-        """Whether the policy in force allows an act to a party with one of these roles; for None, to this node.
+        """Whether the policy in force allows an action to a caller with one of these roles, or for None to this node.
 
         This is for programs that act for others, as the gateway does. ``target`` is a capability, a group, a key or a
         lock, depending on ``act``, or, with roles, the id of the agent that receives a message. Raises ``NotJoined``.
@@ -779,9 +826,9 @@ class AgentNetwork(RemoteFactory, Messenger):
             access.check_roles(tuple(roles), act, *self._resolve_target(act, target), who)
 
     def on_policy_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call ``callback()`` when a policy is applied, observed or removed here. Returns a function that ends this.
+        """Call ``callback()`` when a policy is applied, observed or removed. Returns a function that unsubscribes.
 
-        A program that acts for others then checks again what they have open. The callback is a plain function, and is
+        A gateway can then authorize its clients' open operations again. The callback is a plain function, and is
         called on the event loop before anything else is done under the new policy.
         """
         key = object()
@@ -797,14 +844,14 @@ class AgentNetwork(RemoteFactory, Messenger):
             try:
                 if key in self._policy_listeners:
                     callback()
-            except Exception as error:  # noqa: BLE001  # reported: the others must still be called
+            except Exception as error:  # noqa: BLE001  # The other callbacks must still run.
                 self._joined.plane.runtime.tasks.failed("an on_policy_change callback", error)
 
     def note_refusal(self, door: str, cause: str, who: str = "", what: str = "", rule: str = "") -> None:
         """Count a request that a program has refused to one of its clients, as the gateway does for a wrong token.
 
-        ``door`` and ``cause`` are fixed words. With ``who``, the audit log gets an entry (rate-limited). Pass no
-        secrets. Raises ``NotJoined``.
+        ``door`` names the frontend, such as "http", and ``cause`` is a fixed label, such as "token". With ``who``, the
+        audit log gets a rate-limited entry. Pass no secrets. Raises ``NotJoined``.
         """
         node = self._joined
         node.auditor.refusals.add(FrontendRefusal(who, what, rule, str(door)), cause, node.plane.runtime.clock())
@@ -962,7 +1009,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
 
 def node_of(network: AgentNetwork) -> Node:
-    """The parts of a joined network, for ``zmesh-node``. A function, so that it is no part of the public class."""
+    """Return the components of a joined network. This is a function, so that it stays out of the public class."""
     return network._node_on_loop
 
 

@@ -134,16 +134,23 @@ class RemoteFactory(ABC):
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
     def remote(self, function: Target, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> object:
-        """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
+        """Return a proxy for a function of the mesh, which you call like the function itself.
 
-        For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
+            summary = await mesh.remote(summarize)(text)
+            job = await mesh.remote(resize).spawn("cat.png", 640)
+            await mesh.remote(Account.deposit, key="alice")(5)
 
-        A remote has the function's name, docstring and signature, so an agent framework can use it as a tool. With an
-        item of ``functions()`` in place of ``function``, it takes and returns the JSON values of that item's schemas.
+        The proxy has the function's name, docstring and signature, so an agent framework can use it as a tool. Nothing
+        is sent before the first call, so you can create a proxy at the top of a module.
 
-        Only the signature of ``function`` is used, so you can pass a stub. With a name, results are plain values.
-        ``CallOptions`` lists the options. Nothing is sent before the first call, so a remote can be created at the top
-        of a module, before joining. Raises ``UsageError``.
+        Args:
+            function: The function, or a stub with its signature. With a name instead, results are plain values. With an
+                item of ``functions()``, the proxy takes and returns the JSON values of that item's schemas.
+            key: Selects the instance, if the function is a method of an actor.
+            **options: The ``CallOptions`` of every call or job, such as ``timeout_s``, ``priority`` and ``delay_s``.
+
+        Raises:
+            UsageError: The function, the key or an option is invalid.
         """
         return self._remote_for(Callee.of(function, key), options)
 

@@ -1,6 +1,6 @@
 """``Registry``: the public view of the nodes and agents of the mesh, and of the node that an agent's messages go to.
 
-It only reads. The state is in a ``MeshMemberTable`` (``member_table.py``).
+The registry answers queries. Its data is in a ``MeshMemberTable`` (``member_table.py``).
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ from zmesh.registry.member_table import MeshMemberTable, RegistryEvent, Registry
 
 logger = logging.getLogger("zmesh.registry")
 
-SILENCE_S: Final = 1.0  # how long a program may wait in a mesh without other nodes before the log says so
-WHY_IDLE: Final = {  # why a node is given no work by capability
+# A warning is logged when a program has waited this long in a mesh without other nodes.
+SILENCE_S: Final = 1.0
+# These phrases explain in error messages why a node's agents are not chosen by capability.
+WHY_IDLE: Final = {
     NodeStatus.ACTIVE: "",
     NodeStatus.INACTIVE: "is not responding",
     NodeStatus.DISCONNECTED: "is gone",
@@ -56,7 +58,7 @@ class Registry:
     # -- listing, watching and waiting ---------------------------------------------------------------------------------
 
     def nodes(self, status: NodeStatus | None = None) -> list[NodeInfo]:
-        """All nodes known, this one included, by name. Raises ``UsageError``."""
+        """List the known nodes by name, including the local node. With ``status``, list only nodes with that status."""
         _check_filters(None, status)
         infos = (self.table.info(self.table.nodes[node_id]) for node_id in sorted(self.table.nodes))
         return [info for info in infos if status is None or info.status is status]
@@ -64,11 +66,13 @@ class Registry:
     def agents(
         self, capability: str | None = None, status: NodeStatus | None = None, node_id: str | None = None
     ) -> list[AgentNode]:
-        """All agents that match, by agent id. With ``NodeStatus.ACTIVE``, only those that can answer now.
+        """List the agents that match all filters, sorted by agent id.
 
-        An agent has the status of its node, or INACTIVE if its health check fails. The agents of a dead node are
-        DISCONNECTED, and stay listed for ``resume_window_s``: messages for them are held that long. Raises
-        ``UsageError``.
+        Args:
+            capability: Only list agents with this capability.
+            status: Only list agents with this status. ACTIVE agents can answer now, and a failing health check makes an
+                agent INACTIVE. A dead node's agents stay listed as DISCONNECTED for ``resume_window_s``.
+            node_id: Only list the agents of this node.
         """
         _check_filters(capability, status)
         nodes = self.table.nodes
@@ -103,14 +107,14 @@ class Registry:
         DISCONNECTED, for ``resume_window_s``, because it may only be suspended. Then AGENT_REMOVED follows. A node that
         is back before then causes no new AGENT_ADDED.
 
-        Up to 65,536 events wait for a slow reader. One that is further behind gets ``NetworkError`` after the events
-        that it has: watch again, from a new snapshot. Other readers are not affected. The iteration ends with the
+        Up to 65,536 events wait for a slow reader. A reader that falls further behind gets ``NetworkError`` after
+        those events, and must call ``watch`` again. Other readers are not affected. The iteration ends with the
         network.
         """
         return self.table.watch()
 
     async def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:
-        """Wait until there is an agent with this id. Raises ``RequestTimeout``, ``NotJoined``, ``UsageError``."""
+        """Wait until an agent has this id, and return the agent. Raises ``RequestTimeout`` after ``timeout_s``."""
         _check_number("an agent id", agent_id)
         error_text = f"agent {agent_id} did not appear"
         await self._wait_with_warning(lambda: self.home_of(agent_id) is not None, timeout_s, error_text)
@@ -120,7 +124,7 @@ class Registry:
         return agent
 
     async def wait_for_capability(self, capability: str, timeout_s: float = 10.0) -> AgentNode:
-        """Wait until an active agent has a capability. Raises as ``wait_for_agent`` does."""
+        """Wait for an active agent with this capability, and return it. Raises ``RequestTimeout`` after the timeout."""
         if capability is None:
             raise UsageError("wait_for_capability takes the name of a capability, not None")
         error_text = f"no active agent with the capability {capability!r} appeared"
@@ -128,7 +132,7 @@ class Registry:
         return self.agents(capability, NodeStatus.ACTIVE)[0]
 
     async def wait_for_nodes(self, number: int, timeout_s: float = 10.0) -> None:
-        """Wait until ``number`` nodes are active, this one included. Raises as ``wait_for_agent`` does."""
+        """Wait until ``number`` nodes are active, including the local node. Raises ``RequestTimeout`` otherwise."""
         _check_number("the number of nodes", number)
 
         def are_active() -> bool:
@@ -142,7 +146,7 @@ class Registry:
         await self.table.wait(lambda: not self.is_alone, timeout_s, "no other node appeared")
 
     async def _wait_with_warning(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
-        """Wait for a condition. If this node has met no other one after ``SILENCE_S``, log that."""
+        """Wait for a condition. Log a warning if this node has found no other node after ``SILENCE_S``."""
         self.table.thread.check()
         check_timeout(timeout_s)
         if condition():
@@ -161,7 +165,7 @@ class Registry:
 
     @property
     def has_met_nobody(self) -> bool:
-        """Internal. Whether this node knows no other, not even one that is gone."""
+        """Internal. Whether this node knows no other node, whether alive or dead."""
         return self.table.has_met_nobody
 
     @property
@@ -206,7 +210,7 @@ class Registry:
             raise PeerLost(f"node {node_id} stopped responding and is presumed dead: try again when it is back")
 
     def distance_to(self, node_id: str) -> int:
-        """Internal. How far a node is: 0 this one, 1 on this machine, 2 in this zone, 3 elsewhere."""
+        """Internal. The distance to a node: 0 for the local node, 1 on this machine, 2 in this zone, 3 elsewhere."""
         other = self.table.nodes[node_id]
         own = self.table.own
         if own is None or other is own:
@@ -227,7 +231,7 @@ class Registry:
         return next(filter(self.table.is_present, homes), homes[0] if homes else None)
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
-        """Internal. The active agents with a capability: ids, nodes, weights, by id. Raises ``UnknownAgent``."""
+        """Internal. The active agents with a capability, as sorted (id, node, weight). Raises ``UnknownAgent``."""
         try:
             found = self.table.index.capable(capability, self._why_idle)
         except UnknownAgent as error:
@@ -245,7 +249,7 @@ class Registry:
         return self.table.index.queues_of(group)
 
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
-        """Internal. The members of a queue that take work, or all if none does: ids, nodes, weights, by id."""
+        """Internal. The members of a queue that take work, or all if none does, as sorted (id, node, weight)."""
         return self.table.index.members(queue, self._why_idle)
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
@@ -272,10 +276,10 @@ class Registry:
 
 @exported_from("zmesh")
 class RegistryView:
-    """Nodes and agents as of the last event of ``Registry.watch``.
+    """A copy of the registry that is built from the events of ``Registry.watch``.
 
-    Give it each event: then ``nodes()`` and ``agents()`` return what those of the registry did after that event. Each
-    ``last_heartbeat`` is that of the node's last event.
+    Pass each event to ``apply``. ``nodes()`` and ``agents()`` then show the registry as it was after that event, except
+    that ``last_heartbeat`` only changes when the node has an event.
     """
 
     def __init__(self) -> None:
@@ -300,10 +304,10 @@ class RegistryView:
 
     def agents(self) -> list[AgentNode]:
         """All agents, by agent id."""
-        return [_on(self._nodes[key[1]], self._agents[key]) for key in sorted(self._agents)]
+        return [_with_node_status(self._nodes[key[1]], self._agents[key]) for key in sorted(self._agents)]
 
 
-def _on(node: NodeInfo, agent: AgentNode) -> AgentNode:
+def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
     """The agent with its node's current address and status: a change of a node has no event for each agent."""
     return msgspec.structs.replace(
         agent,
@@ -314,7 +318,7 @@ def _on(node: NodeInfo, agent: AgentNode) -> AgentNode:
 
 
 def _check_filters(capability: object, status: object) -> None:
-    """Raises ``UsageError`` for what no agent could match."""
+    """Raise ``UsageError`` if a filter has the wrong type, because it would silently match nothing."""
     if capability is not None and type(capability) is not str:
         raise UsageError(f"a capability must be given by its name, such as 'echo', not {capability!r:.100}")
     if status is not None and not isinstance(status, NodeStatus):
@@ -322,6 +326,5 @@ def _check_filters(capability: object, status: object) -> None:
 
 
 def _check_number(what: str, value: object) -> None:
-    """Raises ``UsageError``."""
     if not isinstance(value, Integral):
         raise UsageError(f"{what} must be an integer, not {value!r:.100}")

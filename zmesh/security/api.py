@@ -54,7 +54,7 @@ from zmesh.security.protocol.rulings import Ruling, Standing
 from zmesh.security.rulings_file import Rulings
 from zmesh.security.tokens import Token, Tokens
 
-# Names of the first release.
+# These aliases keep the names of the first release working.
 BroadcastSeal = BroadcastSigner
 Enrolled = Enrolment
 NodeNotary = StatementSigner

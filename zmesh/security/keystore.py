@@ -488,7 +488,7 @@ class Keystore:
         return check_log(self.audit(), mesh_id_of(authority_public), authority_public, remembered)
 
     def accept_audit(self, reason: str, now_ms: int) -> None:
-        """As ``AgentNetwork.accept_audit_log``, without other nodes. Also raises ``UsageError``."""
+        """Replace this machine's damaged audit log by a new one. Raises ``UsageError`` if the log is intact."""
         identity = self.claim(None, client=True, now_ms=now_ms).identity
         files = self.audit()
         machine = identity.node_id.partition("/")[0]

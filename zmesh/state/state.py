@@ -60,9 +60,9 @@ if TYPE_CHECKING:
 
 @exported_from("zmesh")
 class State(SharedState):
-    """``network.state``: ``SharedState``, with the operations that need a node in this process.
+    """The mesh's replicated keys, counters, sets and maps: ``await network.state.counter("visits").add(1)``.
 
-    Those are documents, conflict policies, and the administration of the Raft store.
+    Unlike a client's ``SharedState``, this class also has documents, conflict policies and Raft administration.
     """
 
     def __init__(self, local: LocalState, codec_for: CodecFactory) -> None:
@@ -92,9 +92,9 @@ class State(SharedState):
         self._versioned.set_policy(checked_prefix(prefix), policy)
 
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """The state of the group of nodes that holds the Raft store. Raises ``MinorityPartition`` if none answers."""
+        """Return the Raft store's leader, voters and log state. Raises ``MinorityPartition`` if no member answers."""
         check_timeout(timeout_s, is_optional=False)
-        # a node that has just joined does not know the members yet, and would report that there is no store
+        # A node that has just joined does not know the members yet, and would report that there is no store.
         await self._peers.wait_until_complete()
         return await self._strong.report(timeout_s)
 
@@ -124,7 +124,7 @@ class State(SharedState):
         return await self._strong.snapshot(timeout_s)
 
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make another voter the leader of the Raft store: ``to``, or the one that has most of the log.
+        """Make another voter the leader of the Raft store: ``to``, or else the most up-to-date voter.
 
         A leader whose node leaves the mesh does this by itself. Raises ``UsageError`` if ``to`` has no vote, and
         ``NetworkError`` if it has not taken over.
@@ -136,7 +136,7 @@ class State(SharedState):
     async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Give a node a vote in the Raft store (True), keep it from voting (False), or let the mesh decide (None).
 
-        The choice is stored, and lasts until the next one for this node. The number of voters stays odd, so another
+        The choice is stored, and lasts until you change it. The number of voters stays odd, so another
         node may gain or lose a vote. Raises ``UsageError`` if the node cannot vote or the store needs it, and
         ``NetworkError`` if the votes have not moved within ``timeout_s``.
         """
@@ -203,7 +203,8 @@ class LocalState:
         key = given.state_id
         data = given.data
         if readers is not None:
-            await self.peers.wait_until_complete()  # a node that has just joined does not know the readers yet
+            # A node that has just joined does not know the readers yet.
+            await self.peers.wait_until_complete()
             data = self._sealed(key, data, readers)
         self.weak.access_check.check_sealed(key, data)
         level = self._level(given.consistency_level, Act.WRITE, key)
@@ -298,7 +299,8 @@ class LocalState:
             rights = store.watchers.rights_version
             for key in present:
                 changed.pop(key, None)
-                if access_check.may_read(key):  # its reader may have taken long
+                # Check again, because the policy may have changed while the reader handled the previous key.
+                if access_check.may_read(key):
                     yield key
                 else:
                     hidden[key] = None
@@ -329,8 +331,8 @@ class LocalState:
 class StateHost:
     """The shared state of one node: it creates, starts and stops the stores.
 
-    The weak and the Raft store share one ``Channel`` to other nodes. The weak store uses the strong one to agree on
-    the placement of its shards, so the strong one is created first. ``state`` is the interface for users.
+    The weak and the Raft store share one ``Channel`` to other nodes. The weak store uses the Raft store to agree on
+    the placement of its shards, so the Raft store is created first. ``state`` is the interface for users.
     """
 
     def __init__(
@@ -346,7 +348,8 @@ class StateHost:
     ) -> None:
         """``announce`` publishes this node's role in the Raft store in its record."""
         is_on_ephemeral = is_ephemeral(credentials.identity.certificate)
-        storage = None if is_on_ephemeral else credentials.state  # without a file, it reuses replica ids as clients do
+        # An ephemeral machine gets no state file, so its weak store reuses replica ids, as clients do.
+        storage = None if is_on_ephemeral else credentials.state
         runtime = plane.runtime
         self._runtime = runtime
         self._links = plane.links
@@ -396,12 +399,13 @@ class StateHost:
     ) -> StrongService | EtcdService:
         runtime = self._runtime
         if config.strong is not None:
-            from zmesh.state.strong.etcd_store import EtcdService  # it needs aiohttp, which may be missing
+            # The import is deferred, because the module needs the optional package aiohttp.
+            from zmesh.state.strong.etcd_store import EtcdService
 
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine takes no replica, even from a leader of an earlier version: it would be lost with it.
+        # An ephemeral machine would lose a replica, so it takes none, even from a leader of an earlier version.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
@@ -409,7 +413,7 @@ class StateHost:
             storage.strong if storage is not None else None,
             credentials.strong_founder if credentials.has_authority() else None,
             RaftSettings(),
-            # a new seed for each start, which a simulation can repeat
+            # The seed differs at each start, but is reproducible in a simulation.
             random.Random(f"{own} {runtime.incarnation}"),
             runtime.incarnation,
             credentials.voters,
@@ -436,7 +440,8 @@ class StateHost:
             parts = list(encode_causes_in_frames(unseen))
             for link in self._links.all():
                 self._send_causes(link.node_id, parts)
-                link.flush()  # in a separate frame, because receivers process the urgent records of a frame first
+                # The history needs its own frame, because receivers process the urgent records of a frame first.
+                link.flush()
 
     def _receive_causes(self, node_id: str, payload: bytes) -> None:
         if self.weak.access_check.may_have(node_id):
@@ -464,11 +469,11 @@ class StateHost:
         return True, self._runtime.node_id if replica.is_leader else replica.status().leader
 
     def why_not_voting(self, *, has_leader: bool) -> str:
-        """See ``QuorumMonitor.why_not_voting``."""
+        """Explain why this node does not vote in the Raft store, or return "" if there is nothing to report."""
         return self.strong.why_not_voting(has_leader=has_leader) if isinstance(self.strong, StrongService) else ""
 
     def has_majority(self) -> bool | None:
-        """See ``MeshStatus``."""
+        """Whether a majority of the Raft voters is reachable. None if that is unknown, or there is no Raft store."""
         return self.strong.has_majority if isinstance(self.strong, StrongService) else None
 
     # -- start and stop ------------------------------------------------------------------------------------------------
@@ -480,7 +485,7 @@ class StateHost:
         self._runtime.timers.add(self.strong.handle_timeout)
 
     async def step_down(self) -> None:
-        """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
+        """Hand this node's replicas over to other nodes. This node can still read and write the shared state."""
         await self.weak.epochs.step_down(self._runtime.least_wait_s)
         if await self.strong.leave():
             await self.weak.epochs.hand_over_to_last(self._runtime.least_wait_s)

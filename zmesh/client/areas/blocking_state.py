@@ -471,17 +471,23 @@ class BlockingSharedState:
         timeout_s: float = TIMEOUT_S,
         readers: Sequence[str] | None = None,
     ) -> DistributedState:
-        """Write the value of a key. With ``seen``, replace only the values that the caller has read.
+        """Write bytes to a key, and return the written state. For typed values, use ``key`` or ``strong``.
 
-        ``seen`` is a result of ``get`` or ``siblings``; values that were written since are kept, except the one that
-        the same ``agent_id`` has written here from that result. Raises ``MinorityPartition`` if fewer nodes answer
-        within ``timeout_s`` than the consistency level needs. The value may have been written all the same, or be
-        written later.
+        Args:
+            key: The key's name.
+            data: The value.
+            consistency: The guarantee of the write. Read the key at the same level.
+            agent_id: The agent to record as the writer.
+            ttl_s: Delete the value after this time.
+            seen: A result of ``get`` or ``siblings``. Only these values are replaced. Later writes are kept, except the
+                write that the same ``agent_id`` has made on this node from that result.
+            timeout_s: How long to wait for other nodes.
+            readers: Encrypt the value for these nodes. Even this node cannot read it unless it is listed.
 
-        With ``readers``, a list of node names, the value is encrypted for these nodes. Other nodes store copies that
-        they cannot read. This node cannot read the value either, unless it is on the list. ``get`` and ``siblings``
-        decrypt it. Raises ``ConcurrentWrites`` if the key already has 64 concurrent values that nobody has read,
-        ``UsageError``, ``MessageTooLarge``.
+        Raises:
+            MinorityPartition: Too few nodes answered in time. The write may still take effect.
+            ConcurrentWrites: The key already has 64 concurrent values that nobody has read.
+            MessageTooLarge: The value exceeds 1 MiB, or 512 KiB for a strong key.
         """
         return run_blocking(
             self._state.put(
@@ -499,15 +505,17 @@ class BlockingSharedState:
     def get(
         self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S
     ) -> DistributedState | None:
-        """The value of a key, or None if there is none.
+        """Read a key at the level ``consistency``. Returns its state, with the bytes in ``data``, or None if absent.
 
-        Raises ``ConcurrentWrites`` if the key's policy is ``KEEP_ALL`` and there are several values,
-        ``MinorityPartition`` as ``put`` does, and ``Refused`` if the value is encrypted for other nodes.
+        Raises:
+            ConcurrentWrites: The key has several values, and its conflict policy is ``KEEP_ALL``.
+            MinorityPartition: Too few nodes answered within ``timeout_s``.
+            Refused: The value is encrypted for other nodes.
         """
         return run_blocking(self._state.get(key, consistency=consistency, timeout_s=timeout_s))
 
     def delete(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S) -> None:
-        """Delete a key. Concurrent writes by other nodes stay. Raises the same errors as ``put``."""
+        """Delete a key, except for concurrent writes. Raises ``MinorityPartition`` if too few nodes answer in time."""
         run_blocking(self._state.delete(key, consistency=consistency, timeout_s=timeout_s))
 
     def sync(self, state: DistributedState) -> DistributedState:

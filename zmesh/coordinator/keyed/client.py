@@ -126,12 +126,19 @@ class KeyedAgents:
     async def request(
         self, key: str, payload: bytes = b"", *, timeout_s: float | None = None, idempotent: bool = False
     ) -> AgentMessage:
-        """Send a request to the agent with this key, and wait for its answer. The agent is started if necessary.
+        """Send a request to the agent with this key, and return its answer. The agent is started if necessary.
 
-        The request waits while the agent moves to another node. If the agent's node is lost before it answers, this
-        raises ``PeerLost``, since the agent may have acted on the request. ``idempotent`` requests are sent again
-        instead. If agents wait for each other in a deadlock, one of their requests raises ``RequestTimeout`` at once.
-        Without the Raft store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
+        Args:
+            key: Selects the agent. The request waits while that agent moves to another node.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
+            idempotent: Send the request again if the agent's node is lost.
+
+        Raises:
+            HandlerFailed: The agent raised an exception.
+            PeerLost: The agent's node was lost before it answered. The agent may have acted on the request.
+            RequestTimeout: No answer came in time, or agents are waiting for each other in a deadlock.
+            MinorityPartition: The Raft store is unavailable.
         """
         data = _encoded(key)
         user_timeout_s = timeout_s

@@ -161,7 +161,10 @@ class Job(Generic[R]):
         return self._read(await self._backend.result(timeout_s, as_json=False))
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
-        """Wait as ``result`` does, and return the result as JSON. This needs neither the function nor a worker."""
+        """Wait for the job, and return its result as JSON. This needs neither the function nor a worker.
+
+        Raises ``HandlerFailed`` if the job has failed, ``JobCancelled``, or ``RequestTimeout`` after ``timeout_s``.
+        """
         return await self._backend.result(timeout_s, as_json=True)
 
     async def steps(self) -> list[JobStep]:
@@ -315,12 +318,19 @@ class Jobs:
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
-        """List jobs, newest first. For the next page, pass the last job's ``cursor`` as ``before``.
+        """Return the statuses of the jobs that match all filters, newest first.
 
-        ``since`` (inclusive) and ``until`` (exclusive) refer to the time when a job was spawned, and need a time zone.
+        The node then caches the statuses of these functions' jobs, until the cache has been unused for a few minutes.
 
-        After this call, the node caches the statuses of these functions' jobs, and keeps the cache up to date until it
-        has been unused for a few minutes.
+        Args:
+            function: The name of a function, or None for all functions.
+            state: Only list jobs in this state.
+            owner: Only list jobs that this gateway token has spawned.
+            since: Only list jobs spawned at or after this time, which needs a time zone.
+            until: Only list jobs spawned before this time, which needs a time zone.
+            id_prefix: Only list jobs whose ids begin with this string.
+            limit: The maximum number of jobs to return.
+            before: The ``cursor`` of the previous page's last job.
         """
         if type(limit) is not int or not 0 < limit <= MAX_LISTED:
             raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")

@@ -98,15 +98,16 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
         return str(self._sender.cause_of(self._number))  # a plain text, not a ``LossCause``
 
     async def sent(self, timeout_s: float | None = None) -> None:
-        """Wait until the message has left this node. Raises the errors of ``delivered``."""
+        """Wait until the message has left this node. Raises ``PeerLost``, ``MessageFailed`` or ``RequestTimeout``."""
         await self._within(timeout_s, self._sender.sent, "not sent")
 
     async def delivered(self, timeout_s: float | None = None) -> None:
-        """Wait until every node that the message went to has acknowledged it; a durable message is on its disk then.
+        """Wait until every receiving node has acknowledged the message. A durable message is then on that node's disk.
 
-        Raises ``PeerLost`` if the node went away first (it may or may not have acted on the message), ``MessageFailed``
-        if the node has refused the message, and ``RequestTimeout`` after ``timeout_s`` seconds, when the message itself
-        is still on its way. Raises ``UsageError`` for an invalid ``timeout_s``.
+        Raises:
+            PeerLost: A node was lost first. It may or may not have acted on the message.
+            MessageFailed: A node has refused the message.
+            RequestTimeout: ``timeout_s`` has passed. The message is still on its way.
         """
         if timeout_s is None:
             await self._sender.acknowledged(self._number)
@@ -116,10 +117,13 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     async def handled(self, timeout_s: float | None = None) -> None:
         """Wait until the receiving agent's handler has returned or, without a handler, until the message was read.
 
-        A durable message that is read is handled when its reader asks for the next one. Raises ``MessageFailed``, with
-        the cause, if the message will not be handled; ``PeerLost`` if the node went away, so that the outcome is
-        unknown; ``RequestTimeout`` after ``timeout_s`` seconds, while the message continues; ``UsageError`` for a
-        published message.
+        A durable message that is read counts as handled when its reader asks for the next message.
+
+        Raises:
+            MessageFailed: The message will never be handled. ``cause`` says why.
+            PeerLost: The receiving node was lost, so the outcome is unknown.
+            RequestTimeout: ``timeout_s`` has passed. The message may still be handled.
+            UsageError: The message was published, and is not durable.
         """
         try:
             await self._within(timeout_s, self._sender.handled, "not handled")

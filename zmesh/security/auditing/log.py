@@ -366,7 +366,7 @@ class AuditFiles:
         return b""
 
     def log_id(self) -> str:
-        """As in ``AuditHeader``; "" if no file says it. Raises ``KeystoreError``."""
+        """The id from the header of the log's files, or "" if no file has one. Raises ``KeystoreError``."""
         for path in reversed(self.segments()):
             with suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError), path.open("rb") as file:
                 log = decode_header(self.box().open([file.readline(MAX_TEXT).strip()])[0]).log

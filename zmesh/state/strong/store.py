@@ -712,7 +712,10 @@ class Election:
     def lead(self, value: bytes = b"", *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
         """Become a candidate: ``async with election.lead(b"my address") as term:`` waits until this candidate leads.
 
-        ``ttl_s`` and ``timeout_s`` are those of ``network.coordinator.lock``. Raises ``UsageError``.
+        Args:
+            value: What other nodes see as ``ElectedLeader.value``.
+            ttl_s: How long the leadership outlasts a leader that has crashed or is unreachable.
+            timeout_s: How long to wait for the leadership, or None for no limit.
         """
         if not isinstance(value, bytes):
             raise UsageError(
