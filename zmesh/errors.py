@@ -234,7 +234,7 @@ class HandlerFailed(PeerError):
         self.agent_id = agent_id
         """The id of the agent whose handler failed."""
         self.is_expected = is_expected
-        """Whether the function lists the exception in ``raises``, so that it is no failure of the worker."""
+        """Whether the function lists the exception in ``raises``, so that it does not count as a worker failure."""
         self.details = b""
         """The encoded classes and attributes of an expected exception (docs/spec/14-functions.md)."""
 

@@ -68,7 +68,7 @@ class Timings(Struct, frozen=True):
 
     The first three fields apply to meshes of up to 32 nodes. Larger meshes use the ``lan`` timeouts for large meshes,
     even with preset="wan", or your three values where those are longer. A frozen process whose machine still answers
-    also gets the ``lan`` timeout.
+    also gets the ``lan`` timeout, or ``dead_after_s`` if that is longer.
 
     A ``heartbeat_interval_s`` above 1 s multiplies all timeouts of the control plane, such as those of handshakes, by
     that factor. This suits many nodes on few CPUs (docs/reference/networking.md).

@@ -37,17 +37,28 @@ class FunctionHistory(Struct, frozen=True, kw_only=True):
     Each list of numbers has 60 entries, one per minute. The last is the current minute, which is incomplete.
     """
 
-    function: str  # the function's name
-    kind: str  # "calls" or "jobs"
-    start_ms: int  # the start of the first minute, in ms since the epoch
-    finished: list[int]  # calls or attempts that ended in each minute, including those that failed
-    errors: list[int]  # those that failed or timed out
-    queued: list[int]  # the peak length of the queue
-    p50_ms: list[float | None]  # the median duration on the worker; None if nothing has finished
-    p95_ms: list[float | None]  # the 95th percentile
-    hour_p50_ms: float | None  # the median of the whole hour
-    hour_p95_ms: float | None  # the 95th percentile of the whole hour
-    missing_nodes: list[str]  # workers that are unreachable or run an earlier version, so the numbers may be too low
+    function: str
+    """The function's name."""
+    kind: str
+    """Whether the numbers are for "calls" or "jobs"."""
+    start_ms: int
+    """The start of the first minute, in ms since the epoch."""
+    finished: list[int]
+    """How many calls or attempts ended in each minute, including failures."""
+    errors: list[int]
+    """How many calls or attempts failed or timed out in each minute."""
+    queued: list[int]
+    """The peak length of the queue in each minute."""
+    p50_ms: list[float | None]
+    """The median duration on the worker in each minute, or None if nothing finished."""
+    p95_ms: list[float | None]
+    """The 95th percentile of the duration in each minute."""
+    hour_p50_ms: float | None
+    """The median duration over the whole hour."""
+    hour_p95_ms: float | None
+    """The 95th percentile of the duration over the whole hour."""
+    missing_nodes: list[str]
+    """Workers that are unreachable or run an earlier version, so that the numbers may be too low."""
 
 
 class MinuteRecord(Struct, array_like=True):

@@ -99,10 +99,12 @@ CLASSES: Final = 1 + len(DURATION_BOUNDS_S)
 class Durations(msgspec.Struct, frozen=True):
     """The durations of something since the node joined, as a histogram."""
 
-    # The number of durations up to each bound, and above the last one.
     counts: Annotated[tuple[int, ...], Meta(min_length=CLASSES, max_length=CLASSES)] = (0,) * CLASSES
-    total_s: float = 0.0  # the sum of all durations
-    bounds_s: tuple[float, ...] = DURATION_BOUNDS_S  # the upper end of each class, in seconds
+    """The number of durations in each bucket. The last bucket is for durations above all bounds."""
+    total_s: float = 0.0
+    """The sum of all durations."""
+    bounds_s: tuple[float, ...] = DURATION_BOUNDS_S
+    """The upper bound of each bucket, in seconds."""
 
     @property
     def count(self) -> int:
@@ -187,19 +189,22 @@ FAULTY_LOSSES: Final = tuple(
 class NodeActivity(Struct, frozen=True, kw_only=True):
     """What a node is doing, as it reports itself."""
 
-    node_id: str  # its name
-    statistics: Statistics  # the same as ``AgentNetwork.statistics`` returns there
-    sent_to: dict[str, int]  # messages and answers to each peer since it last reconnected: the 100 with the most
+    node_id: str
+    """The node's name."""
+    statistics: Statistics
+    """The node's counters."""
+    sent_to: dict[str, int]
+    """How many messages and answers went to each of the 100 busiest peers since that peer last reconnected."""
     # By agent id: the messages that the agent got since it was registered, and how many of them wait or are being
     # handled.
-    agents: dict[int, tuple[int, int]] = {}  # the 100 agents with the most
-    # What ``AgentNetwork.problems`` returns there; None if the node runs an earlier version. If a policy does not let
-    # this node ``administer``, only their kinds and times are reported.
+    agents: dict[int, tuple[int, int]] = {}
+    """For the 100 busiest agents, by id: how many messages each has received, and how many are still unfinished."""
     problems: list[Incident] | None = None
-    failures: dict[int, int] = {}  # by agent id: handlers that raised, and requests that timed out in it; 100 at most
-    # The last different errors of those agents, newest first: the agent's id, the time in ms since the epoch, and the
-    # text. Empty if a policy does not let this node ``administer``.
+    """The node's ongoing faults, or None from an earlier version. Details need the right to ``administer``."""
+    failures: dict[int, int] = {}
+    """For up to 100 agents, by id: how many handlers raised an exception, and how many requests timed out."""
     errors: list[tuple[int, int, str]] = []
+    """The latest distinct errors, newest first, as (agent id, epoch ms, text). This needs ``administer``."""
 
 
 class ControlStatistics(Struct, frozen=True):

@@ -158,9 +158,10 @@ class BlockingJobs:
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        """Cancel the unfinished jobs that match the filters of ``list``, and return their number.
+        """Cancel the unfinished jobs that match all filters, and return their number. ``dry_run`` only counts them.
 
-        Children must match on their own. ``dry_run`` and the errors are those of ``retry_all``.
+        ``since`` and ``until`` refer to the time when a job was spawned. Children must match on their own. Raises
+        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
         """
         return run_blocking(
             self._jobs.cancel_all(function, state=state, owner=owner, since=since, until=until, dry_run=dry_run)

@@ -342,7 +342,11 @@ class BlockingJob(Generic[R]):
         run_blocking(self._job.answer(value, question_id=question_id, early=early))
 
     def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
-        """Provide the input that the job is waiting for, as JSON. The options and errors are those of ``answer``."""
+        """Provide the input that the job is waiting for, as JSON.
+
+        ``question_id`` selects the question, and with ``early`` the job need not have asked yet. Raises
+        ``InvalidArguments`` for an answer of the wrong type, and ``WrongJobState`` if the job is not waiting for input.
+        """
         run_blocking(self._job.answer_json(data, question_id=question_id, early=early))
 
     def cancel(self, *, children: bool = False) -> bool:

@@ -43,10 +43,14 @@ CONNECTING_STEP_S: Final = 0.005
 class Unfinished(Struct, frozen=True, kw_only=True):
     """The node's unfinished work; false if there is none."""
 
-    handlers: int  # handlers that are running
-    queued: int  # messages that wait for a handler, or to be read
-    unacknowledged: int  # messages and answers that reachable nodes have not acknowledged yet
-    work: int = 0  # running singletons, and slots of keyed agents
+    handlers: int
+    """How many handlers are running."""
+    queued: int
+    """How many messages are waiting for a handler or a reader."""
+    unacknowledged: int
+    """How many messages and answers reachable nodes have not acknowledged yet."""
+    work: int = 0
+    """The number of running singletons and jobs, and of slots of keyed agents."""
 
     def __bool__(self) -> bool:
         return bool(self.handlers or self.queued or self.unacknowledged or self.work)

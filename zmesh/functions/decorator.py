@@ -120,7 +120,7 @@ def function(
         name: The name that callers use. The default is the function's own name.
         concurrency: The maximum number of calls that one worker runs at a time. Further calls queue at the caller, and
             go to the first worker with a free slot.
-        raises: Exception classes that callers can catch by their original class. They are no failures of the worker.
+        raises: Exception classes that callers can catch by their original class. They are not worker failures.
         read_only: Declares that a method of an actor changes nothing, so its calls do not wait for other calls.
         durable: Allows the function to be spawned as a job. All the following options need this.
         retries: How often a job is retried after an exception that is not in ``raises``.
@@ -195,7 +195,7 @@ def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0)
                 self.balance += amount
                 return self.balance
 
-        mesh.remote(Account.deposit, key="alice")(5)
+        zmesh.connect().remote(Account.deposit, key="alice")(5)
 
     Serve the class with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The calls for one key run one at a
     time. Their changes are stored before the reply is sent, and a call that raises an exception changes nothing.

@@ -73,12 +73,15 @@ _FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(
 
 @exported_from("zmesh")
 def pack(value: object, kind: object = Any) -> bytes:
-    """Encode a value as MessagePack, for a message or a shared value. It may be anything that a function can take.
+    """Return a value encoded as MessagePack, for a message or a shared value. ``unpack`` decodes it.
 
-    With ``kind``, the type that receivers pass to ``unpack``, the value is encoded exactly as in a call. Without it,
-    an instance has the name of its class if it is of a subclass, or if another class has the same fields.
+    Args:
+        value: Anything that a function can take.
+        kind: The type that receivers pass to ``unpack``. The value is then encoded exactly as in a call. Without it, an
+            instance carries its class name if the class is a subclass, or if another class has the same fields.
 
-    Raises ``UsageError``.
+    Raises:
+        UsageError: The value cannot be serialized.
     """
     try:
         return sending.write_with_likely_names(value) if kind is Any else reader_of(kind).writer.write(value)
@@ -92,9 +95,14 @@ def unpack(payload: Payload, kind: type[T]) -> T: ...
 def unpack(payload: Payload, kind: object = ...) -> Any: ...
 @exported_from("zmesh")
 def unpack(payload: Payload, kind: object = Any) -> Any:
-    """Decode what ``pack`` has made, or JSON, and check that it is of the type ``kind``.
+    """Decode and validate a payload, and return the value: ``zmesh.unpack(message.payload, Order)``.
 
-    Raises ``UsageError`` with the path of the wrong value, what was expected, and what came.
+    Args:
+        payload: A result of ``pack``, or JSON.
+        kind: The expected type.
+
+    Raises:
+        UsageError: The payload does not have that type. The message has the path of the wrong value.
     """
     if not isinstance(payload, Payload):
         raise UsageError(f"unpack takes bytes, such as message.payload, not {type(payload).__name__}")

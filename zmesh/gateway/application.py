@@ -49,10 +49,14 @@ CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnect
 
 @exported_from("zmesh.gateway")
 def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | None = None) -> Starlette:
-    """Create the gateway of a network, to be served by uvicorn or mounted into your own application.
+    """Return the HTTP gateway as an ASGI application, to serve with uvicorn or mount in your own application.
 
-    Callers must send a token, which ``zmesh token`` creates on this machine. ``origins`` lists other websites whose
-    scripts may call, such as ``https://app.example.org``. The gateway answers once the network has joined.
+    Callers must send a token, which ``zmesh token`` creates on this machine.
+
+    Args:
+        network: The node that handles the requests. The gateway answers once it has joined.
+        origins: Other websites whose scripts may call, such as ``https://app.example.org``.
+        limits: The limits on request rates, open requests and memory.
     """
     protected: list[BaseRoute] = [operation.route() for operation in OPERATIONS]
     protected += [route for module in ROUTES for route in getattr(module, "routes", ())]

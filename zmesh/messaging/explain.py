@@ -59,23 +59,34 @@ _RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVER
 class NodeAccount(msgspec.Struct, frozen=True, kw_only=True):
     """One node's account of a message. ``state`` is a value of ``MessageState``, or "unknown"."""
 
-    node_id: str  # the node that reports this
-    state: str  # a value of ``MessageState``, or "unknown"
-    cause: str = ""  # a value of ``LossCause``, if it has failed
-    when_ms: int = 0  # by that node's clock; 0 if it does not know
-    detail: str = ""  # a sentence, or empty
-    trace_id: str = ""  # of the message's OpenTelemetry trace, if the node has recorded it
+    node_id: str
+    """The reporting node."""
+    state: str
+    """The value of a ``MessageState``, or "unknown"."""
+    cause: str = ""
+    """The value of a ``LossCause``, if the message has failed."""
+    when_ms: int = 0
+    """The time in ms since the epoch by the reporting node's clock, or 0 if it is unknown."""
+    detail: str = ""
+    """An explanatory sentence, or "" if there is none."""
+    trace_id: str = ""
+    """The id of the message's OpenTelemetry trace, if the node has recorded it."""
 
 
 @exported_from("zmesh")
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """What happened to a message, according to the nodes that know of it. ``advice`` says what to do."""
 
-    message_id: str  # the id that was asked for
-    state: str  # a value of ``MessageState``, or "unknown"
-    cause: str  # a value of ``LossCause``, or empty
-    accounts: tuple[NodeAccount, ...]  # of the nodes that know of the message
-    trace_id: str = ""  # of the message's OpenTelemetry trace; empty if no node has recorded it
+    message_id: str
+    """The id of the message."""
+    state: str
+    """The value of a ``MessageState``, or "unknown"."""
+    cause: str
+    """The value of a ``LossCause`` if the message has failed, or else ""."""
+    accounts: tuple[NodeAccount, ...]
+    """The reports of the nodes that know of the message."""
+    trace_id: str = ""
+    """The id of the message's OpenTelemetry trace, or "" if no node has recorded it."""
 
     @property
     def advice(self) -> str:

@@ -43,9 +43,12 @@ Decide = Callable[[Administration, Mapping[str, bytes], int], Outcome]
 class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     """A node that can admit machines, renew their certificates, and remove them from the mesh."""
 
-    node_id: str  # its name
-    is_founding: bool  # it has the root CA key, which grants and withdraws the delegations of the others
-    is_there: bool  # it is running, and this node receives its heartbeats
+    node_id: str
+    """The node's name."""
+    is_founding: bool
+    """Whether the node has the root CA key, which grants and withdraws delegations."""
+    is_there: bool
+    """Whether the node is running, and its heartbeats arrive here."""
 
 
 class Administrator:

@@ -66,18 +66,30 @@ logger = logging.getLogger("zmesh")
 class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.info``. ``addresses`` are those that other machines can connect to, best first."""
 
-    node_id: str  # this node's name
-    mesh: str  # the mesh's name on this machine
-    mesh_id: str  # 32 hexadecimal digits: equal on all nodes of a mesh, and different in every other mesh
-    fingerprint: str  # a short hash of this node's key, for people to compare
-    incarnation: int  # when the node started, in ms since the epoch; grows with each start
-    addresses: tuple[str, ...]  # "tcp://HOST:PORT"
-    discovery: dict[str, str]  # the status of each discovery method
-    has_authority: bool  # whether this machine has the mesh's root CA key
-    is_client: bool  # whether it joined with ``NetworkConfig(client=True)``
-    has_policy: bool = False  # without a policy in force, every node may do everything
-    certificate_end_ms: int = 0  # when the certificate of this machine expires, unless it is renewed; 0 if simulated
-    relays: tuple[str, ...] = ()  # this node's relays, for nodes that cannot connect to it directly
+    node_id: str
+    """This node's name."""
+    mesh: str
+    """The mesh's name on this machine."""
+    mesh_id: str
+    """The mesh's unique id of 32 hexadecimal digits, which is the same on all its nodes."""
+    fingerprint: str
+    """A short hash of this node's key, for people to compare."""
+    incarnation: int
+    """When the node started, in ms since the epoch. The number increases with each start."""
+    addresses: tuple[str, ...]
+    """This node's addresses, each as "tcp://HOST:PORT"."""
+    discovery: dict[str, str]
+    """The status of each discovery method."""
+    has_authority: bool
+    """Whether this machine has the mesh's root CA key."""
+    is_client: bool
+    """Whether the node joined with ``NetworkConfig(client=True)``."""
+    has_policy: bool = False
+    """Whether an access policy is in force. Without one, every node may do everything."""
+    certificate_end_ms: int = 0
+    """When this machine's certificate expires unless it is renewed, in ms since the epoch, or 0 in a simulation."""
+    relays: tuple[str, ...] = ()
+    """The relays that forward traffic to this node, for peers that cannot connect directly."""
 
 
 DISK_CHECK_INTERVALS: Final = 5  # idle intervals of the timers between two checks

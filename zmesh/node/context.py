@@ -135,10 +135,14 @@ class Context(ContextParameter):
         return self._call.is_stopped or self._call.is_cancelled
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Report progress, as a fraction from 0 to 1, to the caller's ``on_progress`` or in the job's status.
+        """Report progress to the caller's ``on_progress``, or in the job's status.
 
         This method works in any thread and never blocks, so ``await`` is optional. Reports are dropped if the
-        connection cannot keep up. Raises ``UsageError``.
+        connection cannot keep up.
+
+        Args:
+            fraction: The completed fraction from 0 to 1, or None if it is unknown. Other values raise ``UsageError``.
+            text: A line that describes the progress.
         """
         from zmesh.messaging.protocol.frames import checked_progress
 

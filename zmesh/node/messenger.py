@@ -97,9 +97,12 @@ class Messenger(ABC):
     async def broadcast(
         self, payload: bytes, *, timeout_s: float | None = None, encoding: Encoding = Encoding.BYTES
     ) -> str:
-        """Send up to 1 MiB to every agent, wait until their nodes have it, and return the message's id.
+        """Send a message to every agent, wait until their nodes have it, and return the message's id.
 
-        ``timeout_s`` and ``encoding`` are those of ``send``. Raises ``RequestTimeout`` if a node does not respond.
+        Args:
+            payload: The bytes to send, up to 1 MiB.
+            timeout_s: How long to wait before ``RequestTimeout``. The default is ``NetworkConfig.request_timeout_s``.
+            encoding: How the payload is encoded.
         """
         return await self._messages.broadcast(payload, timeout_s, encoding=encoding)
 

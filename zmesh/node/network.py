@@ -467,13 +467,17 @@ class AgentNetwork(RemoteFactory, Messenger):
         self._node_on_loop.drainer.set(is_on)
 
     async def drain(self, timeout_s: float = 30.0, *, node_id: str | None = None) -> Unfinished:
-        """Start maintenance, and wait until this node has finished its work. Returns the work left after ``timeout_s``.
+        """Put a node into maintenance, and wait until it has finished its work. The node stays in maintenance.
 
-        The work is finished when two heartbeats have announced the maintenance to the mesh, no handler is running, no
-        message is waiting, and every reachable node has acknowledged all messages from here. The node stays in
-        maintenance. Do not call this from a handler: it would wait for itself. Raises ``UsageError``, ``NotJoined``.
+        The work is finished when two heartbeats have announced the maintenance, no handler is running, no message is
+        waiting, and all reachable peers have acknowledged its messages. A handler that calls this waits for itself.
 
-        With ``node_id``, another node does this. This can also raise ``Refused``, ``PeerLost``, ``RequestTimeout``.
+        Args:
+            timeout_s: How long to wait.
+            node_id: Another node to drain. The call can then raise ``Refused``, ``PeerLost`` or ``RequestTimeout``.
+
+        Returns:
+            The work that is left after the timeout. The result is false if nothing is left.
         """
         if node_id is not None and node_id != self.node_id:
             node = await self._synced_node()
@@ -711,9 +715,13 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def recover_store(self, *, dry_run: bool = False, timeout_s: float = 30.0) -> StoreRecovery:
         """Restart the Raft store from its most up-to-date surviving replica, after most voters are lost for good.
 
-        Writes that only the lost voters had are lost. Revisions and fencing tokens continue above all earlier ones.
-        With ``dry_run``, only the result is computed. Raises ``UsageError`` if a majority of the voters is reachable or
-        no replica survives, ``Refused`` without the right to administer, ``RequestTimeout``, ``NotJoined``.
+        Writes that only the lost voters had are lost. Revisions and fencing tokens continue above all earlier ones. The
+        result names the chosen replica. With ``dry_run``, the result is computed but nothing changes.
+
+        Raises:
+            UsageError: A majority of the voters is reachable, no replica survives, or the mesh uses etcd.
+            Refused: This machine may not ``administer``.
+            RequestTimeout: The recovery did not finish within ``timeout_s``.
         """
         node = self._node_on_loop
         if self.config.strong is not None:
@@ -735,7 +743,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         )
 
     async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Give another member a CA delegation, with which it can invite, certify and revoke machines.
+        """Give a member a delegation, so that it can invite, certify and revoke machines. This needs the root CA key.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
         ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
@@ -745,7 +753,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         )
 
     async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Withdraw a machine's CA delegation. The machine stays a member.
+        """Withdraw a machine's CA delegation, which needs the root CA key. The machine stays a member.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
         ``KeystoreError`` if this machine is not a CA, and ``UsageError`` for an invalid argument.
@@ -906,8 +914,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def join_requests(self) -> AsyncIterator[JoinRequest]:
         """Yield machines on the local network that ask to join. Each shows a code: ``await request.admit("482 913")``.
 
-        Machines can only ask while a program iterates here, on a machine that holds the mesh authority or a share in
-        it. Raises ``KeystoreError``, ``NotJoined``.
+        Machines can only ask while a program iterates here, on a machine that has the root CA key or a delegation.
+        Raises ``KeystoreError``, ``NotJoined``.
         """
         self._node_on_loop.home.authority()
         async with aclosing(self._joined.pairing.requests()) as requests:

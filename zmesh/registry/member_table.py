@@ -33,17 +33,28 @@ MET_NOBODY: Final = "no other node of the mesh has been found"
 class RegistryEventKind(enum.Enum):
     """The kind of a ``RegistryEvent``."""
 
-    NODE_JOINED = "node_joined"  # it was not listed before
-    NODE_CHANGED = "node_changed"  # its address, its maintenance, or something else that is listed of it
-    NODE_RESTARTED = "node_restarted"  # a new process has its name
-    NODE_SUSPECTED = "node_suspected"  # it has missed heartbeats
-    NODE_RECOVERED = "node_recovered"  # it is responding again
-    NODE_DIED = "node_died"  # it was declared dead
-    NODE_LEFT = "node_left"  # it has left the mesh by itself
-    NODE_FORGOTTEN = "node_forgotten"  # gone for so long that it is no longer listed
-    AGENT_ADDED = "agent_added"  # its node has registered it
-    AGENT_CHANGED = "agent_changed"  # its health, its capabilities, its metadata, or its port
-    AGENT_REMOVED = "agent_removed"  # it was closed, or its node has been gone for ``resume_window_s``
+    NODE_JOINED = "node_joined"
+    """A node that was not listed has joined."""
+    NODE_CHANGED = "node_changed"
+    """The node's address, maintenance status or another listed property has changed."""
+    NODE_RESTARTED = "node_restarted"
+    """A new process has taken the node's name."""
+    NODE_SUSPECTED = "node_suspected"
+    """The node has missed heartbeats."""
+    NODE_RECOVERED = "node_recovered"
+    """The node is responding again."""
+    NODE_DIED = "node_died"
+    """The node was declared dead."""
+    NODE_LEFT = "node_left"
+    """The node has shut down gracefully."""
+    NODE_FORGOTTEN = "node_forgotten"
+    """The node has been gone for so long that it is no longer listed."""
+    AGENT_ADDED = "agent_added"
+    """A node has registered the agent."""
+    AGENT_CHANGED = "agent_changed"
+    """The agent's health, capabilities, metadata or port has changed."""
+    AGENT_REMOVED = "agent_removed"
+    """The agent was closed, or its node has been gone for ``resume_window_s``."""
 
 
 LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it

@@ -406,7 +406,8 @@ class Document:
 
     def __init__(self, store: WeakStore, key: str) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.key = key  # the key's name
+        self.key = key
+        """The key under which the document is stored."""
         self._store = store
         self._use = store.use_of(key)
         self._doc: pycrdt.Doc[Any] | None = None

@@ -47,7 +47,13 @@ class LocalMesh(BlockingClient):
     def serve(
         self, *functions: Callable[..., object], middleware: Sequence[Middleware] = (), lifespan: Lifespan | None = None
     ) -> None:
-        """Run the startup code of ``lifespan``, and then serve the functions. Raises ``UsageError``."""
+        """Serve functions, subscribers or actors on the test's worker.
+
+        Args:
+            *functions: What to serve. Anything that cannot be served raises ``UsageError``.
+            middleware: ``@zmesh.middleware`` functions that surround each call, job and step.
+            lifespan: A ``@zmesh.lifespan``, whose startup code runs first. Its shutdown code runs at ``close``.
+        """
         if lifespan is not None:
             if not is_lifespan(lifespan):
                 raise UsageError(f"lifespan={lifespan!r:.100} must be a function with @zmesh.lifespan")

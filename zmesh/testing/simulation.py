@@ -340,7 +340,13 @@ class Simulation:
     # -- what must hold ------------------------------------------------------------------------------------------------
 
     async def until(self, condition: Callable[[], Any], within_s: float, what: str = "the condition") -> float:
-        """Wait for a condition, and return how long it took. Raises ``LivenessFailure`` if it does not hold in time."""
+        """Wait for a condition, and return how many simulated seconds that took.
+
+        Args:
+            condition: A function without arguments that returns a true value when the wait is over.
+            within_s: The simulated time after which ``LivenessFailure`` is raised.
+            what: Describes the condition in the error message.
+        """
         if not isinstance(asyncio.get_running_loop(), VirtualLoop):
             raise UsageError(
                 "this coroutine is running in real time, so simulated time does not advance: run it with "

@@ -38,6 +38,8 @@ def subscriber(
         @zmesh.subscriber("sensors.*", queue="alarms")
         def check(reading: Reading) -> None: ...
 
+        zmesh.connect().topic("sensors.hall", Reading).publish(Reading(21.5))
+
     Serve it with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The parameter's annotation is the type of the
     values. With ``zmesh.Event[Reading]``, the function gets the whole event. A ``zmesh.Context`` may come first.
     A plain ``def`` runs in a thread. An exception is logged, and a durable event is then delivered again.

@@ -364,9 +364,12 @@ Cause = Literal[
 class JournalLoss(Struct, frozen=True):
     """Data that was damaged or had to be deleted. Losses are counted by cause. ``detail`` is for the user."""
 
-    cause: Cause  # the kind of loss, such as "corrupt_message"
-    detail: str  # what was lost, as a sentence
-    count: int = 1  # how many were lost
+    cause: Cause
+    """The kind of loss, such as "corrupt_message"."""
+    detail: str
+    """A sentence that says what was lost."""
+    count: int = 1
+    """How many items were lost."""
 
 
 def keep_damaged(connection: sqlite3.Connection, origin: str, row: int, head: object, payload: object) -> JournalLoss:

@@ -521,9 +521,9 @@ class BlockingSharedState:
     def sync(self, state: DistributedState) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
 
-        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or
-        has written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new
-        value must not have ``replicas`` or a ``version``. Raises the same errors as ``put``.
+        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or has
+        written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new value
+        must not have ``replicas`` or a ``version``. Raises ``MinorityPartition`` if too few nodes answer in time.
         """
         return run_blocking(self._state.sync(state))
 

@@ -94,7 +94,8 @@ class KeyedAgents:
 
         A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
         """
-        self.name = checked_lock_name(name)  # the same on all nodes
+        self.name = checked_lock_name(name)
+        """The name of these agents, which is the same on all nodes."""
         self._store = store
         self._clock = runtime.clock
         self._incidents = runtime.incidents

@@ -206,7 +206,11 @@ class Job(Generic[R]):
         await self._backend.answer(data, question_id, early=early)
 
     async def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
-        """Provide the input that the job is waiting for, as JSON. The options and errors are those of ``answer``."""
+        """Provide the input that the job is waiting for, as JSON.
+
+        ``question_id`` selects the question, and with ``early`` the job need not have asked yet. Raises
+        ``InvalidArguments`` for an answer of the wrong type, and ``WrongJobState`` if the job is not waiting for input.
+        """
         # Without the newline, a single digit would be valid MessagePack.
         await self._backend.answer(b"\n" + _compact_answer(data), question_id, early=early)
 
@@ -368,9 +372,10 @@ class Jobs:
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        """Cancel the unfinished jobs that match the filters of ``list``, and return their number.
+        """Cancel the unfinished jobs that match all filters, and return their number. ``dry_run`` only counts them.
 
-        Children must match on their own. ``dry_run`` and the errors are those of ``retry_all``.
+        ``since`` and ``until`` refer to the time when a job was spawned. Children must match on their own. Raises
+        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
         return _logged(await self._node.cancel_all(wanted, dry_run=bool(dry_run)))

@@ -731,7 +731,8 @@ class StoredDeadLetters:
             raise JournalError(
                 f"no journal at {path}: that node has never stored durable messages, or uses another home directory"
             )
-        self.losses: list[JournalLoss] = []  # what was found damaged
+        self.losses: list[JournalLoss] = []
+        """The damage that was found in the journal."""
         self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
         try:
             self.inbox = InboxTable(self._journal)

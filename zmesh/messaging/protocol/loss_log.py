@@ -29,20 +29,34 @@ MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
 class LossCause(enum.StrEnum):
     """Why a message was not delivered, or not handled."""
 
-    PEER_LOST = "peer_lost"  # the receiving node went away, or restarted, before it acknowledged
-    UNKNOWN_AGENT = "unknown_agent"  # the node is up, but does not have the agent
-    EXPIRED = "expired"  # its ttl ran out
-    CANCELLED = "cancelled"  # a request that was given up, or whose requester was lost, before its handler began
-    AGENT_CLOSED = "agent_closed"  # it waited in the mailbox of an agent that was closed
-    OVERFLOW = "overflow"  # the agent's mailbox was full
-    HANDLER_ERROR = "handler_error"  # the handler raised an error; a durable message is retried first
-    DEAD_LETTER = "dead_letter"  # durable: the handler has failed too often; the message is kept as a dead letter
-    DAMAGED = "damaged"  # durable: the data read from the disk is not the data that was written
-    TOPIC_GAP = "topic_gap"  # published while this node lagged too far behind
-    LAGGING_SUBSCRIBER = "lagging_subscriber"  # the same loss, as recorded by the publisher
-    REFUSED = "refused"  # the mesh's policy does not allow it
-    SUPERSEDED = "superseded"  # a member of its group wants only the newest message, and a newer one has replaced it
-    TOO_LARGE = "too_large"  # published, and larger than a node takes: by its settings, or as an earlier version
+    PEER_LOST = "peer_lost"
+    """The receiving node was lost or restarted before it acknowledged the message."""
+    UNKNOWN_AGENT = "unknown_agent"
+    """The receiving node is running, but does not have the agent."""
+    EXPIRED = "expired"
+    """The message's TTL expired."""
+    CANCELLED = "cancelled"
+    """The request was cancelled, or its requester was lost, before the handler began."""
+    AGENT_CLOSED = "agent_closed"
+    """The message was waiting in the mailbox of an agent that was closed."""
+    OVERFLOW = "overflow"
+    """The agent's mailbox was full."""
+    HANDLER_ERROR = "handler_error"
+    """The handler raised an exception. A durable message is retried first."""
+    DEAD_LETTER = "dead_letter"
+    """The handler of a durable message failed too often, and the message is kept as a dead letter."""
+    DAMAGED = "damaged"
+    """A durable message was corrupted on disk."""
+    TOPIC_GAP = "topic_gap"
+    """The message was published while this node lagged too far behind."""
+    LAGGING_SUBSCRIBER = "lagging_subscriber"
+    """This node published the message while a subscriber lagged too far behind."""
+    REFUSED = "refused"
+    """The access policy does not allow the message."""
+    SUPERSEDED = "superseded"
+    """A newer message replaced the message, for a subscriber with ``newest=True``."""
+    TOO_LARGE = "too_large"
+    """A published message was larger than a node's settings or version allow."""
 
 
 @exported_from("zmesh")
@@ -52,15 +66,24 @@ class Loss(Struct, frozen=True):
     ``when_ms`` is this node's wall clock, in milliseconds since the epoch.
     """
 
-    cause: LossCause  # why
-    when_ms: int  # by this node's clock, in ms since the epoch
-    message_id: str  # of the first message
-    count: int  # successive messages that were lost in the same way
-    from_node: str | None  # None if unknown
-    to_node: str | None  # None if unknown
-    from_agent: int | None  # None if unknown
-    to_agent: int | None  # None for a broadcast
-    detail: str  # a sentence, or empty
+    cause: LossCause
+    """Why the messages were lost."""
+    when_ms: int
+    """When the messages were lost, in ms since the epoch by this node's clock."""
+    message_id: str
+    """The id of the first lost message."""
+    count: int
+    """How many successive messages were lost in the same way."""
+    from_node: str | None
+    """The sender's node, or None if it is unknown."""
+    to_node: str | None
+    """The receiver's node, or None if it is unknown."""
+    from_agent: int | None
+    """The sending agent, or None if it is unknown."""
+    to_agent: int | None
+    """The receiving agent, or None for a broadcast."""
+    detail: str
+    """An explanatory sentence, or "" if there is none."""
 
 
 class _Entry(Struct):

@@ -42,12 +42,18 @@ LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Ch
 class RouteInfo(msgspec.Struct, frozen=True):
     """An agent that may be chosen by capability, with its load and circuit breaker as this node knows them."""
 
-    agent_id: int  # the agent
-    node_id: str  # its node
-    weight: int  # as it was registered with
-    load: int  # messages that wait for it and handlers that run, as it last reported
-    outstanding: int  # requests of this node that it has not answered, and messages not acknowledged
-    breaker: str  # "closed", "open" or "half-open"
+    agent_id: int
+    """The agent's id."""
+    node_id: str
+    """The name of the agent's node."""
+    weight: int
+    """The agent's share of the messages that are sent with ``Choice.WEIGHTED``."""
+    load: int
+    """The number of waiting messages and running handlers that the agent last reported."""
+    outstanding: int
+    """The number of unanswered requests and unacknowledged messages from this node."""
+    breaker: str
+    """The state of the agent's circuit breaker: "closed", "open" or "half-open"."""
 
 
 class Destination(Target):

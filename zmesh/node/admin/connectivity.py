@@ -20,10 +20,14 @@ MAX_ASKED: Final = 3  # machines
 class DialCheck(Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.check_dialling``."""
 
-    reached_by: tuple[str, ...]  # the members that have connected to this node directly, at all its four ports
-    failures: dict[str, str]  # by member that could not: what it has found at this node's addresses
-    unanswered: tuple[str, ...]  # the members that were asked, and have not tried it in time
-    outdated: tuple[str, ...]  # all members of other machines whose version can neither be asked nor use a relay
+    reached_by: tuple[str, ...]
+    """The members that connected directly to all four main ports of this node."""
+    failures: dict[str, str]
+    """For each member that could not connect, what it found at this node's addresses."""
+    unanswered: tuple[str, ...]
+    """The members that were asked, but did not try to connect in time."""
+    outdated: tuple[str, ...]
+    """The members on other machines whose version supports neither this check nor relays."""
 
 
 async def check_dialling(

@@ -123,8 +123,10 @@ class JoinRequest:
 
     def __init__(self, name: str, host: str) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.name = name  # the name that the machine gives itself, which is not verified
-        self.host = host  # the address that the request comes from
+        self.name = name
+        """The name that the machine claims, which is not verified."""
+        self.host = host
+        """The address that the request comes from."""
         loop = asyncio.get_running_loop()
         self._typed: asyncio.Future[str] = loop.create_future()
         self._outcome: asyncio.Future[None] = loop.create_future()
@@ -270,11 +272,16 @@ async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S)
 class NearbyMesh(msgspec.Struct, frozen=True):
     """Another mesh on this network. This node is alone in its own mesh, and can join that one."""
 
-    name: str  # the mesh's name
-    mesh_id: str  # 32 hexadecimal digits
-    node_id: str  # the name of the node that was found
-    hosts: tuple[str, ...]  # its addresses, best first
-    door: int  # the port for requests to join; 0 if nobody there can type a code
+    name: str
+    """The mesh's name."""
+    mesh_id: str
+    """The mesh's unique id of 32 hexadecimal digits."""
+    node_id: str
+    """The name of the node that was found."""
+    hosts: tuple[str, ...]
+    """The addresses of the node that was found, the best first."""
+    door: int
+    """The port for join requests, or 0 if nobody there can type a pairing code."""
 
 
 # The greeting of a client in ZMTP 3.0: signature, version, mechanism, and role.

@@ -42,13 +42,20 @@ NOTHING_TO_RECOVER: Final = (
 class StoreRecovery(Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.recover_store``."""
 
-    source: str  # the replica with the most recent log, which becomes the only voter
-    survivors: tuple[str, ...]  # all replicas that were compared
-    lost_voters: tuple[str, ...]  # writes that only these had are lost
-    revision: int  # the source has every write up to this revision of the old store
-    keys: int  # the number of keys at that revision
-    unconfirmed: int  # entries of its log that it does not know to be committed. They are kept, and counted above
-    is_done: bool  # False for a dry run
+    source: str
+    """The replica with the most recent log, which becomes the only voter."""
+    survivors: tuple[str, ...]
+    """All replicas that were compared."""
+    lost_voters: tuple[str, ...]
+    """The voters that are gone. Writes that only they had are lost."""
+    revision: int
+    """The source has every write up to this revision of the old store."""
+    keys: int
+    """The number of keys at ``revision``."""
+    unconfirmed: int
+    """How many log entries are not known to be committed. They are kept, and count in ``revision`` and ``keys``."""
+    is_done: bool
+    """Whether the store was recovered. It is False for a dry run."""
 
 
 class RecoveryService:

@@ -38,9 +38,12 @@ MAX_READERS: Final = 1000  # some 90 bytes and 75 us each
 class Unsealed(Struct, frozen=True):
     """Data that was decrypted, and the node that sealed it, as its signature proves."""
 
-    data: bytes  # the original data
-    node_id: str  # the node that sealed it
-    sealed_ms: int  # when, in ms since the epoch, by its clock
+    data: bytes
+    """The decrypted data."""
+    node_id: str
+    """The node that sealed the data."""
+    sealed_ms: int
+    """When the data was sealed, in ms since the epoch by that node's clock."""
 
 
 class _Envelope(Struct, array_like=True, forbid_unknown_fields=True):

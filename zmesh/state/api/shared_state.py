@@ -279,9 +279,9 @@ class SharedState:
     async def sync(self, state: DistributedState) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
 
-        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or
-        has written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new
-        value must not have ``replicas`` or a ``version``. Raises the same errors as ``put``.
+        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or has
+        written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new value
+        must not have ``replicas`` or a ``version``. Raises ``MinorityPartition`` if too few nodes answer in time.
         """
         if not isinstance(state, DistributedState):
             raise UsageError(f"expected a zmesh.DistributedState, not {state!r:.80}")

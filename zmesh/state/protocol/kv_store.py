@@ -150,12 +150,18 @@ Command = Txn | GrantLease | RevokeLease | ExpireLeases | SessionCommand
 class KeyValue(Struct, array_like=True, frozen=True, gc=False):
     """A key's state after a transaction. In an event, version 0 means that the key was deleted."""
 
-    key: str  # its name
-    value: bytes  # what it holds
-    create_revision: Number  # the store's revision at its creation
-    mod_revision: Number  # the store's revision at its last change
-    version: Number  # 1 at its creation, one more with each put
-    lease: Number  # 0: none
+    key: str
+    """The key's name."""
+    value: bytes
+    """The stored bytes."""
+    create_revision: Number
+    """The store's revision when the key was created."""
+    mod_revision: Number
+    """The store's revision when the key last changed."""
+    version: Number
+    """The number of writes to the key, which is 1 after its creation."""
+    lease: Number
+    """The id of the lease with which the key expires, or 0 for none."""
 
 
 class ReadResult(Struct, array_like=True, frozen=True, gc=False):

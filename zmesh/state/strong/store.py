@@ -342,9 +342,12 @@ class ChangesGone(NetworkError):
 class StrongMember(msgspec.Struct, frozen=True, kw_only=True):
     """A voter or learner of the Raft store, as the leader sees it. Without a leader, only its name is known."""
 
-    node_id: str  # the node's name
-    match_index: int = 0  # the last log entry on its disk
-    silent_s: float = 0.0  # time since the leader last heard from it
+    node_id: str
+    """The member's name."""
+    match_index: int = 0
+    """The index of the last log entry on the member's disk."""
+    silent_s: float = 0.0
+    """The time since the leader last heard from the member."""
 
 
 @exported_from("zmesh")
@@ -354,21 +357,36 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
     If there are no ``voters``, the mesh has no Raft store yet. Its first use creates one.
     """
 
-    node_id: str = ""  # the member that reports this
-    role: str = ""  # of that node: "leader", "follower", "pre-candidate" or "candidate"
-    term: int = 0  # grows with each election
-    leader: str = ""  # "" if no leader is known
-    voters: tuple[StrongMember, ...] = ()  # a majority of them commits a write
-    learners: tuple[StrongMember, ...] = ()  # members that get the log, and have no vote
-    first_index: int = 0  # the first entry of the log in memory
-    last_index: int = 0  # the last entry of the log
-    commit_index: int = 0  # the last entry that is committed
-    snapshot_index: int = 0  # the last entry in the snapshot
-    revision: int = 0  # the revision of the last change
-    keys: int = 0  # the number of keys
-    absence: str = ""  # why the store cannot be used from this node, and which machines to start; "" if it works
-    added: tuple[str, ...] = ()  # the nodes that vote whenever they are up, by ``strong_set_voter``
-    removed: tuple[str, ...] = ()  # the nodes that get no vote, by ``strong_set_voter``
+    node_id: str = ""
+    """The reporting member."""
+    role: str = ""
+    """The reporting member's role: "leader", "follower", "pre-candidate" or "candidate"."""
+    term: int = 0
+    """The Raft term, which increases with each election."""
+    leader: str = ""
+    """The leader's name, or "" if no leader is known."""
+    voters: tuple[StrongMember, ...] = ()
+    """The members of which a majority commits a write."""
+    learners: tuple[StrongMember, ...] = ()
+    """The members that replicate the log, but have no vote."""
+    first_index: int = 0
+    """The index of the first log entry in memory."""
+    last_index: int = 0
+    """The index of the last log entry."""
+    commit_index: int = 0
+    """The index of the last committed entry."""
+    snapshot_index: int = 0
+    """The index of the last entry in the snapshot."""
+    revision: int = 0
+    """The revision of the last change."""
+    keys: int = 0
+    """The number of keys."""
+    absence: str = ""
+    """Why this node cannot use the store, and which machines to start. It is "" if the store works."""
+    added: tuple[str, ...] = ()
+    """The nodes that ``strong_set_voter`` has made voters whenever they are running."""
+    removed: tuple[str, ...] = ()
+    """The nodes that ``strong_set_voter`` has excluded from voting."""
 
 
 # -- leases of this node -----------------------------------------------------------------------------------------------
