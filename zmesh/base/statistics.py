@@ -195,8 +195,6 @@ class NodeActivity(Struct, frozen=True, kw_only=True):
     """The node's counters."""
     sent_to: dict[str, int]
     """How many messages and answers went to each of the 100 busiest peers since that peer last reconnected."""
-    # By agent id: the messages that the agent got since it was registered, and how many of them wait or are being
-    # handled.
     agents: dict[int, tuple[int, int]] = {}
     """For the 100 busiest agents, by id: how many messages each has received, and how many are still unfinished."""
     problems: list[Incident] | None = None
