@@ -1,4 +1,4 @@
-"""The comparison with other systems: its cases, and the page and figure that are made from the results."""
+"""The cases and systems of ``perf/compare.py``, and the Markdown page and the chart of its results."""
 
 from __future__ import annotations
 
@@ -12,26 +12,27 @@ from harness.compare_rivals import library
 from harness.runner import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX
 from harness.servers import fetched, from_pypi
 
-# -- the cases, the systems, and why zmesh is not first where it is not ------------------------------------------------
+# -- the systems and the cases -----------------------------------------------------------------------------------------
 
 OURS = "zmesh"
 IN_FLIGHT = 1000
 SUBSCRIBERS = 8
 NOBODY = "nobody"
-WAY_NAMES = {UNIX: "Unix socket", TCP: "TCP", TLS: "TLS", CURVE: "CURVE"}
+TRANSPORT_NAMES = {UNIX: "Unix socket", TCP: "TCP", TLS: "TLS", CURVE: "CURVE"}
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """A contender, and what readers must know of it."""
+    """A library in the comparison, and its description on the page."""
 
     name: str
-    package: str  # what is fetched for it; "" where zmesh itself needs it
-    one_way: str  # what a program calls
+    package: str  # the package to download, or "" if it is installed with zmesh
+    # These three fields describe the API that each kind of case uses.
+    one_way: str
     requests: str
     fan_out: str
-    acknowledged: str  # who says that a message sent one way has arrived
-    ways: tuple[str, ...]
+    acknowledged: str  # which party acknowledges one-way messages
+    transports: tuple[str, ...]
 
 
 SYSTEMS = {
@@ -72,7 +73,7 @@ SYSTEMS = {
         "`request`, `respond`",
         "`publish`",
         NOBODY,
-        (TCP, TLS),  # its server has no Unix socket
+        (TCP, TLS),  # nats-server has no Unix socket.
     ),
     "redis-py": System(
         "redis-py",
@@ -96,43 +97,37 @@ SYSTEMS = {
         "grpcio", "grpcio", "`grpc.aio`, a stream", "unary calls", "one stream per subscriber", NOBODY, (UNIX, TLS)
     ),
     "grpcio-stream": System(
-        "grpcio on one stream",
-        "grpcio",
-        "",
-        "one stream, answered in order",
-        "",
-        NOBODY,
-        (UNIX, TLS),
+        "grpcio on one stream", "grpcio", "", "one stream, answered in order", "", NOBODY, (UNIX, TLS)
     ),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One kind of work."""
+    """One workload that the systems run."""
 
     name: str
     kind: str
     title: str
-    metric: str  # that decides who is first
+    metric: str  # the metric by which systems are ranked
     size: int
     warmup: int
-    limit: str  # of zmesh, where another is quicker
+    # The page shows this explanation if another system is faster than zmesh.
+    bottleneck: str
 
     @property
     def less_is_better(self) -> bool:
-        """Whether the metric is a time."""
         return self.metric.endswith("_us")
 
     @property
     def counts(self) -> dict[str, int]:
-        """How many messages each of those that take part is given."""
+        """The number of messages per run, for each system that takes part in this case."""
         number = [case.name for case in CASES].index(self.name)
         return {key: counts[number] for key, counts in COUNTS.items() if counts[number]}
 
-    def ways_of(self, key: str) -> list[str]:
-        """Those on which a system takes part. zmesh publishes to other machines over PUB/SUB, never over TLS."""
-        return [way for way in SYSTEMS[key].ways if (key, self.kind, way) != (OURS, "fan-out", TLS)]
+    def transports_of(self, key: str) -> list[str]:
+        """Return the transports on which a system runs this case. zmesh never broadcasts over TLS."""
+        return [each for each in SYSTEMS[key].transports if (key, self.kind, each) != (OURS, "fan-out", TLS)]
 
 
 CASES = (
@@ -205,7 +200,8 @@ CASES = (
         "decrypted once per subscriber.",
     ),
 )
-# Messages that take about a second on two cores at 2.5 GHz, in the order of CASES; 0 takes no part.
+# Each system has a message count for each case in CASES, which takes about a second on two cores at 2.5 GHz. A count of
+# 0 skips the case.
 COUNTS = {
     "zmesh": (1_000_000, 400_000, 25_000, 3_000, 6_000, 200_000, 150_000),
     "pyzmq": (800_000, 250_000, 9_000, 900, 10_000, 120_000, 120_000),
@@ -221,12 +217,13 @@ COUNTS = {
 
 # -- ranks -------------------------------------------------------------------------------------------------------------
 
-KINDS = {"unencrypted": (UNIX, TCP), "encrypted": ENCRYPTED}  # a contender is ranked only among those of its kind
+# Encrypted and unencrypted contenders are ranked separately.
+KINDS = {"unencrypted": (UNIX, TCP), "encrypted": ENCRYPTED}
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """The median of some runs, and the least and the greatest."""
+    """The median, minimum and maximum of several runs."""
 
     value: float
     minimum: float
@@ -234,52 +231,52 @@ class Spread:
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Spread:
-        """That of a row of the results."""
         return cls(row["value"], row["minimum"], row["maximum"])
 
     def text(self, number: Callable[[float], str]) -> str:
-        """As the page shows it."""
+        """Return "median [minimum - maximum]", with each value formatted by ``number``."""
         return f"{number(self.value)} [{number(self.minimum)} - {number(self.maximum)}]"
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """One contender in one case."""
+    """The results of one contender in one case."""
 
-    key: str  # of ``SYSTEMS``
-    way: str
+    key: str  # the system's key in ``SYSTEMS``
+    transport: str
     figure: Spread
     lost_percent: float  # in the worst run
-    ours_to_it: Mapping[str, Spread]  # zmesh's figure divided by it round by round, by the way of zmesh
+    # This maps each zmesh transport to zmesh's result divided by this contender's, within each round.
+    ratios: Mapping[str, Spread]
 
     @property
     def label(self) -> str:
-        """Its name, and its way."""
-        return f"{SYSTEMS[self.key].name} ({WAY_NAMES[self.way]})"
+        """The system's name and transport, such as "pyzmq (TCP)"."""
+        return f"{SYSTEMS[self.key].name} ({TRANSPORT_NAMES[self.transport]})"
 
 
 def measured_cases(report: Mapping[str, Any]) -> list[Case]:
-    """Those that the report has, in the order of the script."""
+    """Return the cases that have results in the report, in the order of ``CASES``."""
     return [case for case in CASES if case.name in report["cases"]]
 
 
 def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[Standing]:
-    """The contenders of a case that are of one of the ``KINDS``, the quickest first."""
+    """Return a case's encrypted or unencrypted contenders, the fastest first."""
     by_name = {(row["variant"], row["metric"]): row for row in rows}
-    # Megabytes are messages of one size, and only the messages have a ratio.
+    # Only message rates have a stored ratio. With equal message sizes, the ratio of megabytes is the same.
     ratio = f"{case.metric.replace('megabytes', 'messages')}_ratio"
     found = []
     for (variant, metric), row in by_name.items():
-        way, _, key = variant.partition(",")
-        if metric == case.metric and way in KINDS[kind]:
+        transport, _, key = variant.partition(",")
+        if metric == case.metric and transport in KINDS[kind]:
             delivered = by_name.get((variant, "delivered_percent"), {"minimum": 100})
             ratios = {ours: by_name.get((f"{ours},{OURS} / {variant}", ratio)) for ours in KINDS[kind]}
             spreads = {ours: Spread.of(each) for ours, each in ratios.items() if each}
-            found.append(Standing(key, way, Spread.of(row), 100 - delivered["minimum"], spreads))
+            found.append(Standing(key, transport, Spread.of(row), 100 - delivered["minimum"], spreads))
     return sorted(found, key=lambda each: each.figure.value, reverse=not case.less_is_better)
 
 
-# -- the figure --------------------------------------------------------------------------------------------------------
+# -- the chart ---------------------------------------------------------------------------------------------------------
 
 # matplotlib is fetched below build/; the project does not depend on it.
 
@@ -301,11 +298,12 @@ OURS_COLOUR, OTHERS_COLOUR = "#d9622b", "#8fa3b8"
 
 
 def draw(report: Mapping[str, Any], stem: Path) -> None:
-    """Write the figure as SVG: a row for each case, with a panel for each kind. Raises ``ServerMissing``."""
+    """Write the chart as SVG, with an unencrypted and an encrypted panel per case. Raises ``ServerMissing``."""
     fetched("matplotlib", "matplotlib/__init__.py", from_pypi(*PACKAGES))
     library("matplotlib", "matplotlib").use("Agg")
     pyplot = library("matplotlib", "matplotlib.pyplot")
-    pyplot.rcParams |= {"svg.fonttype": "none", "svg.hashsalt": "zmesh", "font.size": 9}  # the same bytes each time
+    # A fixed salt makes the SVG file reproducible.
+    pyplot.rcParams |= {"svg.fonttype": "none", "svg.hashsalt": "zmesh", "font.size": 9}
     cases = measured_cases(report)
     size = (WIDTH_INCHES, ROW_INCHES * len(cases))
     figure, panels = pyplot.subplots(len(cases), len(KINDS), figsize=size, layout="constrained", squeeze=False)
@@ -330,7 +328,7 @@ def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None
     panel.spines[["top", "right"]].set_visible(False)
 
 
-# Each comparison rewrites the part of docs/reference/benchmarks.md that is between these two lines.
+# If the file of ``--write`` contains these two markers, only the text between them is replaced.
 BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\n"
 
 INTRODUCTION = (
@@ -352,21 +350,22 @@ METHOD = (
     "- Each library uses the fastest options that we found in its documentation, and zmesh uses its defaults. "
     "Servers write nothing to disk. All event loops are uvloop.\n"
 )
-QUIET_PERCENT = 10  # of the CPU in use by others, and the figures count
+# The page warns if other programs used more than this percentage of the CPU.
+QUIET_PERCENT = 10
 
 
 def page(report: Mapping[str, Any], figure: Path | None) -> str:
-    """The comparison as a part of a page; ``figure`` is its chart, relative to the page and without a suffix."""
+    """Return the comparison as Markdown. ``figure`` is the chart's path, relative to the page and without a suffix."""
     parts = [INTRODUCTION, *_warning(report)]
     if figure:
         parts.append(f"![Bar charts of all cases]({figure.as_posix()}.svg)\n")
-    parts += [_who(report), METHOD, _where(report)]
+    parts += [_systems_table(report), METHOD, _environment(report)]
     parts += [_section(case, report["cases"][case.name]) for case in measured_cases(report)]
     return "\n".join(parts)
 
 
 def put_into(text: str, written: str) -> str:
-    """Replace the comparison in the text of the benchmarks page. A text without the markers is replaced entirely."""
+    """Replace the marked part of ``text`` with ``written``, or all of it if there are no markers."""
     if BEGIN not in text:
         return written
     before, rest = text.split(BEGIN, 1)
@@ -385,8 +384,8 @@ def _table(head: Iterable[str], lines: Iterable[Iterable[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in (head, rule, *lines))
 
 
-def _who(report: Mapping[str, Any]) -> str:
-    """What each of those that took part uses, and what it promises."""
+def _systems_table(report: Mapping[str, Any]) -> str:
+    """Return a table of the API and the delivery guarantee of each measured system."""
     keys = {row["variant"].rpartition(",")[2] for measured in report["cases"].values() for row in measured["rows"]}
     head = ("", "one way", "requests", "fan-out", "one-way messages are acknowledged by")
     systems = (system for key, system in SYSTEMS.items() if key in keys)
@@ -394,7 +393,7 @@ def _who(report: Mapping[str, Any]) -> str:
     return _table(head, lines).replace("---:", "---")
 
 
-def _where(report: Mapping[str, Any]) -> str:
+def _environment(report: Mapping[str, Any]) -> str:
     versions = "; ".join(text if name in text else f"{name} {text}" for name, text in report["versions"].items())
     return f"Hardware: {report['machine']}. Versions: {versions}.\n"
 
@@ -403,22 +402,24 @@ def _section(case: Case, measured: Mapping[str, Any]) -> str:
     by_kind = {kind: found for kind in KINDS if (found := standings(case, measured["rows"], kind))}
     tables = "".join(f"{_kind_table(kind, found)}\n" for kind, found in by_kind.items())
     before = [each.label for found in by_kind.values() for each in takewhile(lambda one: one.key != OURS, found)]
-    verdict = f"Faster than zmesh: {', '.join(before)}. {case.limit}\n\n" if before else ""
+    verdict = f"Faster than zmesh: {', '.join(before)}. {case.bottleneck}\n\n" if before else ""
     return f"### {case.title}\n\n{tables}{verdict}`{measured['command']}`\n"
 
 
 def _kind_table(kind: str, found: list[Standing]) -> str:
-    our_ways = [way for way in TRANSPORTS if any((each.key, each.way) == (OURS, way) for each in found)]
+    measured = {each.transport for each in found if each.key == OURS}
+    our_transports = [transport for transport in TRANSPORTS if transport in measured]
     has_lost = any(each.lost_percent for each in found)
-    head = (kind, "result", *(f"zmesh ({WAY_NAMES[way]}) / library" for way in our_ways), *["lost"] * has_lost)
-    return _table(head, (list(_cells(each, our_ways))[: len(head)] for each in found))
+    ratios = [f"zmesh ({TRANSPORT_NAMES[each]}) / library" for each in our_transports]
+    head = (kind, "result", *ratios, *(["lost"] if has_lost else []))
+    return _table(head, (list(_cells(each, our_transports))[: len(head)] for each in found))
 
 
-def _cells(each: Standing, our_ways: list[str]) -> Iterator[str]:
+def _cells(each: Standing, our_transports: list[str]) -> Iterator[str]:
     yield f"**{each.label}**" if each.key == OURS else each.label
     yield each.figure.text(_number)
-    for way in our_ways:
-        yield each.ours_to_it[way].text(_ratio) if way in each.ours_to_it else ""
+    for transport in our_transports:
+        yield each.ratios[transport].text(_ratio) if transport in each.ratios else ""
     yield f"{each.lost_percent:.2g} %" if each.lost_percent else "0"
 
 

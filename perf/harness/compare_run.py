@@ -238,7 +238,7 @@ def contenders(case: Case, packages: list[str], scale: float, loop: str, identit
         system = SYSTEMS[key]
         if system.package and system.package not in packages:
             continue
-        for transport in case.ways_of(key):
+        for transport in case.transports_of(key):
             is_slower = key in SHARE_MEMORY and transport != UNIX and case.size >= LARGE_BYTES
             job = _job(case, key, max(MIN_COUNT, int(count * scale / (SLOWER if is_slower else 1))), loop)
             job = replace(job, transport=transport, server_key=identity if transport == TLS and key != OURS else "")
@@ -281,8 +281,8 @@ def _measure_once(kind: str, key: str, job: Job) -> Measured:
 NO_RIVAL = "none"
 
 
-def parse(argv: list[str]) -> argparse.Namespace:
-    parser = benchmark_parser("Compares zmesh with other messaging libraries, on loopback.", least_runs=0)
+def parse(argv: list[str], description: str) -> argparse.Namespace:
+    parser = benchmark_parser(description, least_runs=0)
     parser.add_argument(
         "--rival", action="append", choices=[*PACKAGES, NO_RIVAL], help="libraries besides pyzmq (default: all)"
     )
@@ -313,9 +313,9 @@ def measure(options: argparse.Namespace, records: Records) -> None:
             records.end(case.name, [*results.figure_rows(case.name), *results.ratio_rows(case.name)])
 
 
-def run(argv: list[str]) -> int:
+def run(argv: list[str], description: str) -> int:
     """Measure, and then write the page and the chart if they were requested."""
-    options = parse(argv)
+    options = parse(argv, description)
     if not any(case.name.endswith(options.case) for case in CASES):
         sys.exit(f"no case ends in {options.case!r}; there are: {', '.join(case.name for case in CASES)}")
     records = Records(options.json)

@@ -1,4 +1,4 @@
-"""The page of ``perf/compare.py`` says who was quicker and who lost what, among the plain and among the encrypted."""
+"""The page of ``perf/compare.py`` ranks encrypted and unencrypted systems separately, and reports lost messages."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from harness.runner import Job
 
 
 def rows(variant: str, value: float, delivered_percent: float = 100, **ratios: float) -> list[dict[str, Any]]:
-    """``ratios`` are those of zmesh to it, by the way of zmesh."""
+    """Return one contender's rows. ``ratios`` maps each zmesh transport to zmesh's ratio to this contender."""
     figures = {"messages_per_second": value, "delivered_percent": delivered_percent}
     found = [{"variant": variant, "metric": metric, "value": figure} for metric, figure in figures.items()]
-    for way, ratio in ratios.items():
-        found.append({"variant": f"{way},zmesh / {variant}", "metric": "messages_per_second_ratio", "value": ratio})
+    for transport, ratio in ratios.items():
+        found.append(
+            {"variant": f"{transport},zmesh / {variant}", "metric": "messages_per_second_ratio", "value": ratio}
+        )
     return [{**row, "minimum": row["value"], "maximum": row["value"], "runs": 3} for row in found]
 
 
@@ -33,20 +35,20 @@ def report(**cases: list[dict[str, Any]]) -> dict[str, Any]:
     return {"machine": "2 cores", "versions": {"zmesh": "0.1.0", "pyzmq": "pyzmq 27.3.0"}, "cases": measured}
 
 
-def test_the_page_says_who_was_before_zmesh_and_why() -> None:
+def test_page_names_faster_systems_and_the_bottleneck() -> None:
     first = [*rows("unix,zmesh", 1200), *rows("unix,pyzmq", 1000, unix=1.2)]
     second = [*rows("unix,zmesh", 400), *rows("tcp,pyzmq", 600, unix=0.66), *rows("tcp,nats-py", 100, unix=4)]
     written = page(report(small=first, larger=second), None)
     small, larger = written.split("### One way, 1 KiB")
     assert "Faster than zmesh" not in small
-    assert CASES[0].limit not in small
+    assert CASES[0].bottleneck not in small
     assert "Faster than zmesh: pyzmq (TCP)." in larger
-    assert CASES[1].limit in larger
+    assert CASES[1].bottleneck in larger
     assert put_into(f"before\n{BEGIN}old\n{END}after\n", written) == f"before\n{BEGIN}{written}{END}after\n"
 
 
-def test_the_page_ranks_and_divides_the_encrypted_among_themselves() -> None:
-    """Plain zmesh is the quickest of all here, and the results have a ratio of it to an encrypted rival."""
+def test_encrypted_runs_are_compared_only_with_each_other() -> None:
+    """Unencrypted zmesh is the fastest here, but the page must omit its ratio to an encrypted system."""
     plain = [*rows("unix,zmesh", 700), *rows("unix,zenoh", 350, unix=2)]
     ours = [*rows("tls,zmesh", 360), *rows("curve,zmesh", 300)]
     found = [*plain, *ours, *rows("tls,zenoh", 400, unix=1.75, tls=0.9, curve=0.75)]
@@ -55,36 +57,36 @@ def test_the_page_ranks_and_divides_the_encrypted_among_themselves() -> None:
     assert "| eclipse-zenoh (TLS) | 400 [400 - 400] | 0.90 [0.90 - 0.90] | 0.75 [0.75 - 0.75] |" in written
     assert "1.75" not in written
     assert "Faster than zmesh: eclipse-zenoh (TLS)." in written
-    panels = [[each.way for each in standings(CASES[1], found, kind)] for kind in ("unencrypted", "encrypted")]
+    panels = [[each.transport for each in standings(CASES[1], found, kind)] for kind in ("unencrypted", "encrypted")]
     assert panels == [["unix", "unix"], ["tls", "tls", "curve"]]
 
 
-def test_the_page_says_what_was_lost() -> None:
+def test_page_reports_lost_messages() -> None:
     found = [*rows("unix,zmesh", 1200), *rows("unix,pynng", 1000, delivered_percent=75, unix=1.2)]
     written = page(report(small=found), None)
     assert "| pynng (Unix socket) | 1,000 [1,000 - 1,000] | 1.20 [1.20 - 1.20] | 25 % |" in written
     assert "| **zmesh (Unix socket)** | 1,200 [1,200 - 1,200] |  | 0 |" in written
 
 
-def test_the_page_warns_where_others_used_the_machine() -> None:
+def test_page_warns_if_the_machine_was_busy() -> None:
     measured = report(small=rows("unix,zmesh", 1200))
     assert "unreliable" not in page(measured, None)
     measured["cases"]["one-way/64"]["busy_percent"] = 60
     assert "**These results are unreliable: other processes used up to 60 %" in page(measured, None)
 
 
-def test_every_case_has_a_reason_ready() -> None:
-    assert [case.name for case in CASES if not case.limit] == []
+def test_every_case_explains_its_bottleneck() -> None:
+    assert [case.name for case in CASES if not case.bottleneck] == []
 
 
-def test_who_is_compared_can_be_fetched_and_run() -> None:
+def test_every_system_has_an_adapter_and_a_package() -> None:
     fetched = {key: system.package for key, system in SYSTEMS.items() if system.package}
     assert set(fetched) == set(compare_rivals.ADAPTERS)
     assert set(fetched.values()) == set(PACKAGES)
 
 
-class Told:
-    """A channel that keeps what the script would hear."""
+class RecordingChannel:
+    """A channel that stores reports instead of sending them to the script."""
 
     def __init__(self) -> None:
         self.values: dict[str, float | str] = {}
@@ -93,16 +95,16 @@ class Told:
         self.values |= values
 
 
-@pytest.mark.parametrize("heard", [3, 5])
-def test_what_a_rival_does_not_deliver_is_missing(monkeypatch: pytest.MonkeyPatch, heard: int) -> None:
+@pytest.mark.parametrize("received", [3, 5])
+def test_only_delivered_messages_are_counted(monkeypatch: pytest.MonkeyPatch, received: int) -> None:
     monkeypatch.setattr(compare_rivals, "QUIET_S", 0.05)
-    told = Told()
-    count = compare_rivals.Count(told, Job("rival.receive", 5, 64, 2))
-    for size in (63, 63, *[64] * heard):
+    channel = RecordingChannel()
+    count = compare_rivals.Count(channel, Job("rival.receive", 5, 64, 2))
+    for size in (63, 63, *[64] * received):
         count.take(size)
-    assert told.values == {"warm": 1}
+    assert channel.values == {"warm": 1}
     asyncio.run(count.report())
-    assert told.values["received"] == heard
+    assert channel.values["received"] == received
 
 
 def test_cases_stay_until_the_versions_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
