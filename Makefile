@@ -27,7 +27,7 @@ help:
 	@echo 'make docs      generate the reference pages for commands and settings'
 	@echo 'make site      build the manual as a site with search, in build/site'
 	@echo 'make bench     measure; writes perf/results/*.json'
-	@echo 'make compare   install other libraries, compare with them, and update the benchmarks page'
+	@echo 'make compare   install other libraries, compare with them, and write perf/results/comparison.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'
@@ -231,7 +231,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/topics.py --rival none --json perf/results/topics.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/idle.py --json perf/results/idle.json
-	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json
+	$(BIN)/python perf/newest.py --transport unix --transport tls --json perf/results/newest.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 
@@ -254,7 +254,7 @@ site: $(VENV)/.installed-docs
 .PHONY: compare
 compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
-	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write docs/reference/benchmarks.md --draw docs/images/comparison
+	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write perf/results/comparison.md --draw docs/images/comparison
 	$(BIN)/python perf/functions.py --json perf/results/functions.json
 	$(BIN)/python perf/jobs.py --json perf/results/jobs.json
 
