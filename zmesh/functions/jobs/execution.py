@@ -461,7 +461,9 @@ class Execution(JobInvocation):
         return [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)]
 
     def _note_subprocesses(self) -> None:
-        if self.needs_slot or self.has_threads:  # a worker may stop thousands of suspended jobs at once
+        # Reading the stacks of all threads is slow, so skip it for a job that has returned or is suspended.
+        is_running = self.needs_slot and self._lifecycle.state is not AttemptState.ENDED
+        if is_running or self.has_threads:
             age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
             self._awaited += awaited_subprocesses(self._stacks(), age_s)
 
