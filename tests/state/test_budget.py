@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of
 from zmesh import JobState
 from zmesh.gateway.metrics import counted_jobs, exposition
 from zmesh.state.protocol.kv_store import Delete, KeyValueStore, Put, Txn, load_snapshot
@@ -243,3 +244,27 @@ async def test_raised_durable_limit_raises_the_default_budget(mesh):
     node = await mesh.node("worker", durable_limit_bytes=4096 * MIB)
     await node.state.strong("key").put(b"")
     assert (await node.state.strong_usage()).limit_bytes == 8192 * MIB
+
+
+def preload(node, prefix, size):
+    """Add data past the budget and the log. All keys share one value, so this needs little memory."""
+    store = node_of(node).state_host.strong.replica.store
+    value = bytes(MIB // 2)
+    store.applied -= 1
+    store.apply(store.applied + 1, Txn((), tuple(Put(f"{prefix}/{key}", value) for key in range(size // len(value)))))
+
+
+@pytest.mark.parametrize(("found_mib", "limit_mib"), [(600, 2048), (1900, 3800), (3000, 6000)])
+@simulated
+async def test_default_budget_leaves_room_above_what_an_earlier_version_has_stored(mesh, found_mib, limit_mib):
+    node = await serving(mesh, keep)
+    await node.state.strong("created").put(b"")
+    preload(node, "earlier", found_mib * MIB)
+    assert (await node.state.strong_usage()).limit_bytes == pytest.approx(limit_mib * MIB, rel=0.001)
+    assert await (await node.remote(keep).spawn(b"new")).result() == b"new"
+    assert problems(node) == {}
+
+    preload(node, "later", limit_mib * MIB)
+    assert (await node.state.strong_usage()).limit_bytes == pytest.approx(limit_mib * MIB, rel=0.001)
+    with pytest.raises(zmesh.BacklogFull):
+        await node.remote(keep).spawn(b"")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 
@@ -17,8 +17,14 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.protocol.kv_store import Get, KeyValueStore, Put, ReadResult
 
 DEFAULT_LIMIT_BYTES: Final = 2048 * MIB
+# Versions without a budget may have stored any amount, so the default limit is at least twice the size at which a
+# leader first finds the store large. That size is recorded, or each restart would raise the limit.
+FIRST_SIZE_KEY: Final = "~first-size"
+FIRST_SIZE_LENGTH: Final = 7  # in bytes, so that twice any value fits a 64-bit integer
+LARGE_STORE_BYTES: Final = DEFAULT_LIMIT_BYTES // 4
 KEY_BYTES: Final = 400  # the memory that a replica needs for a key, beside its name and value
 FUNCTION_DIVISOR: Final = 4  # a function's queue may use a quarter of the budget, and so may its finished jobs
 WARNING_RATIO: Final = 0.8
@@ -93,6 +99,16 @@ class UsageWarning:
         self._incidents.end(self._kind, source=self._source)
 
 
+class BudgetedJobs(Protocol):
+    """What the budget needs from the job service, which is in a higher layer."""
+
+    def is_in_job(self) -> bool:
+        """Whether the current task belongs to a running job."""
+
+    async def make_room(self) -> None:
+        """Delete the oldest finished jobs."""
+
+
 class StoreBudget:
     """One node's admission control for the store.
 
@@ -107,9 +123,7 @@ class StoreBudget:
         """``measure`` takes a timeout, and leads to a call of ``update``."""
         self.usage = StoreUsage()
         self.configured_bytes: int | None = None
-        # The job service sets ``is_in_job`` and ``make_room``.
-        self.is_in_job: Callable[[], bool] = lambda: False
-        self.make_room: Callable[[], Awaitable[None]] | None = None
+        self._jobs: BudgetedJobs | None = None
         self._making_room: asyncio.Task[None] | None = None
         self._durable_limit_bytes = DURABLE_LIMIT_BYTES
         self._is_etcd = False
@@ -129,10 +143,22 @@ class StoreBudget:
         if config.store_limit_bytes is None:
             self._durable_limit_bytes = config.durable_limit_bytes
 
-    @property
-    def own_limit_bytes(self) -> int:
-        """The limit that this node announces when it is the Raft leader."""
-        return self.configured_bytes or max(DEFAULT_LIMIT_BYTES, 2 * self._durable_limit_bytes)
+    def register_jobs(self, jobs: BudgetedJobs) -> None:
+        self._jobs = jobs
+
+    def assess(self, store: KeyValueStore) -> tuple[StoreUsage, Put | None]:
+        """The usage that this node announces as the Raft leader, and the write of ``FIRST_SIZE_KEY`` if that is due."""
+        used_bytes = store.used_bytes + KEY_BYTES * len(store)
+        first_bytes = used_bytes
+        record = None
+        if used_bytes > LARGE_STORE_BYTES:
+            (found,) = store.read((Get(FIRST_SIZE_KEY),)).answers
+            if isinstance(found, ReadResult) and found.items:
+                first_bytes = int.from_bytes(bytes(found.items[0].value)[:FIRST_SIZE_LENGTH])
+            else:
+                record = Put(FIRST_SIZE_KEY, used_bytes.to_bytes(FIRST_SIZE_LENGTH))
+        default_bytes = max(DEFAULT_LIMIT_BYTES, 2 * self._durable_limit_bytes, 2 * first_bytes)
+        return StoreUsage(used_bytes, self.configured_bytes or default_bytes), record
 
     @property
     def function_limit_bytes(self) -> int:
@@ -164,8 +190,8 @@ class StoreBudget:
         is_lowered = self._durable_limit_bytes < DURABLE_LIMIT_BYTES
         if usage.is_nearly_full:
             reason = self._explain("and refuses new jobs, strong keys and actors at its limit")
-            if self.make_room is not None and (self._making_room is None or self._making_room.done()):
-                self._making_room = self._tasks.supervise("making room in the store", self.make_room)
+            if self._jobs is not None and (self._making_room is None or self._making_room.done()):
+                self._making_room = self._tasks.supervise("making room in the store", self._jobs.make_room)
         elif is_lowered and usage.used_bytes > max(self._durable_limit_bytes, SMALL_STORE_BYTES):
             reason = (
                 f"the store uses {usage}, which exceeds this node's durable_limit_bytes. That setting does not limit "
@@ -196,7 +222,7 @@ class StoreBudget:
 
         Raises ``MinorityPartition``. What a running job writes always fits.
         """
-        if not size or self.is_in_job():
+        if not size or (self._jobs is not None and self._jobs.is_in_job()):
             yield ""
             return
         size += KEY_BYTES
@@ -213,13 +239,15 @@ class StoreBudget:
             self._in_flight_bytes -= size
             self._unmeasured_bytes += size
 
+    def is_growth(self, before: bytes | None, after: bytes) -> bool:
+        """Whether a full store refuses to replace a value with another. ``before`` is None for a new key.
+
+        etcd keeps the replaced value until its next compaction, so every write makes it grow.
+        """
+        return self._is_etcd or before is None or len(after) > max(len(before), SMALL_VALUE_BYTES)
+
     def _exceeds(self, size: int) -> bool:
         return 0 < self.usage.limit_bytes < self.usage.used_bytes + self._in_flight_bytes + size
 
     async def close(self) -> None:
         await self._tasks.close()
-
-
-def is_growth(before: bytes | None, after: bytes) -> bool:
-    """Whether a full store refuses to replace a value with another. ``before`` is None for a new key."""
-    return before is None or len(after) > max(len(before), SMALL_VALUE_BYTES)

@@ -17,6 +17,7 @@ from tests.support.directed import directed
 from tests.support.meshes import simulated
 from zmesh.security.crypto.sealing import MAGIC
 from zmesh.state.large_values import collect_chunks
+from zmesh.state.protocol.chunks import ChunkReference
 from zmesh.state.protocol.kv_store import Delete, Get, Put, Range, Txn
 from zmesh.testing import Delay, Rule
 
@@ -207,3 +208,36 @@ async def test_a_large_state_is_refused_while_a_host_of_an_earlier_version_is_re
     await asyncio.sleep(0.1)
     with pytest.raises(zmesh.MessageTooLarge, match=r"512 KiB while a host runs an earlier version.*upgrade old"):
         await state.put(IMAGE)
+
+
+@pytest.mark.parametrize("damage", [Delete, partial(Put, value=b"other")])
+@simulated
+async def test_a_state_with_a_damaged_chunk_cannot_be_read_until_it_is_replaced(mesh, damage):
+    node = await mesh.node("host")
+    state = await state_on(node)
+    await state.put(MAGIC + IMAGE)
+    await node.serve(Frame)
+    swap = node.remote(Frame.swap, key="hall")
+    await swap(IMAGE)
+    await store_of(node).transact(Txn((), tuple(damage(key) for key in await chunk_keys(node) if "/1/" in key)), 5.0)
+    await asyncio.sleep(20)
+    for read in (
+        state.get(),
+        node.state.strong_items("album/"),
+        node.state.get(state.key, consistency=zmesh.ConsistencyLevel.STRONG),
+        anext(node.state.strong(state.key).watch()),
+    ):
+        with pytest.raises(zmesh.JournalError, match="'album/cats' are missing or damaged"):
+            await read
+    with pytest.raises(zmesh.HandlerFailed, match="'Frame/hall' are missing or damaged"):
+        await swap(b"")
+    await state.put(OTHER)
+    assert await state.get() == OTHER
+
+
+@simulated
+async def test_a_state_that_only_ends_like_a_reference_is_an_ordinary_value(mesh):
+    state = await state_on(await mesh.node("host"))
+    value = b"quoted: " + ChunkReference(bytes(8), 2, bytes(32)).encode()
+    await state.put(value)
+    assert await state.get() == value

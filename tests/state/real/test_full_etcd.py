@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 import zmesh
-from tests.state.test_budget import problems, status_report
-from tests.support.etcds import SecureEtcd, administer, need_etcd
+from tests.state.test_budget import Note, problems, status_report
+from tests.support.etcds import Etcd, SecureEtcd, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, config, run, until
 
 
@@ -20,7 +20,7 @@ async def make_room(etcd):
     header = (await administer(etcd, "maintenance/status", {}))["header"]
     await administer(etcd, "kv/compaction", {"revision": header["revision"], "physical": True})
     await administer(etcd, "maintenance/defragment", {})
-    for alarm in (await administer(etcd, "maintenance/alarm", {}))["alarms"]:
+    for alarm in (await administer(etcd, "maintenance/alarm", {})).get("alarms", ()):
         await administer(etcd, "maintenance/alarm", {"action": "DEACTIVATE", **alarm})
 
 
@@ -72,4 +72,29 @@ def test_etcd_refuses_new_jobs_before_it_is_full_and_then_makes_running_jobs_wai
     need_etcd()
     with SecureEtcd(tmp_path / "etcd", "--auto-tls", "--quota-backend-bytes=4000000") as etcd:
         etcd.tls = ssl.create_default_context(cafile=etcd.certificate)
+        run(main(etcd))
+
+
+def test_overwrites_stop_before_their_history_fills_etcd(tmp_path):
+    async def overwrite_forever(etcd, key):
+        while True:
+            await key.put(bytes(50_000))
+            await administer(etcd, "maintenance/hash", {})
+
+    async def main(etcd):
+        async with zmesh.AgentNetwork(config(tmp_path / "home", "desk", strong=etcd.address)) as node:
+            await node.serve(Note)
+            resize = node.remote(Note.resize, key="note")
+            await resize(60_000)
+            key = node.state.strong("key")
+            for write in overwrite_forever(etcd, key), resize(59_000):
+                with pytest.raises(zmesh.MinorityPartition, match=r"the etcd store uses .* etcdctl compact"):
+                    await write
+            async with node.coordinator.lock("door"):
+                assert await key.delete()
+            await make_room(etcd)
+            await resize(59_000)
+
+    need_etcd()
+    with Etcd(tmp_path / "etcd", 1, "--quota-backend-bytes=8000000") as etcd:
         run(main(etcd))

@@ -45,7 +45,7 @@ async def start(mesh, voters, clients):
     """Start the voters, of which the first leads, and the clients."""
     nodes = [await join(mesh, name, voter=True) for name in voters]
     await put(nodes[0], "created", b"")
-    while len((await status(nodes[0])).voters) < len(voters):  # noqa: ASYNC110
+    while len((await status(nodes[0])).voters) < len(voters):  # noqa: ASYNC110  # No event marks a new voter.
         await asyncio.sleep(0.5)
     return nodes + [await join(mesh, name, voter=False) for name in clients]
 

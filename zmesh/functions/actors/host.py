@@ -46,7 +46,6 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.budget import is_growth
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 # The error type with which a host declines a forwarded call that it has not begun.
@@ -309,9 +308,10 @@ class ActorHost:
 
     async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
         """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
-        size = len(data) if is_growth(state.cached or None, data) else 0
+        budget = self._router.store.budget
+        size = len(data) if budget.is_growth(state.cached or None, data) else 0
         try:
-            async with self._router.store.budget.admit(size, TIMEOUT_S) as refusal:
+            async with budget.admit(size, TIMEOUT_S) as refusal:
                 if refusal:
                     return self._not_applied(call, MinorityPartition(refusal))
                 await state.save(self._runner.states, data)

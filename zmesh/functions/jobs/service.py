@@ -65,10 +65,12 @@ class JobService:
         self._stores = WeakValueDictionary[str, IndexedJobStore]()  # one that is in use stays
         self._newest_stores = deque[JobStore](maxlen=MAX_STORES)
         self._supervisor: WorkerSupervisor | None = None
-        self._strong.budget.is_in_job = lambda: current_scope() is not None
-        self._strong.budget.make_room = self._reclaim
+        self._strong.budget.register_jobs(self)
 
-    async def _reclaim(self) -> None:
+    def is_in_job(self) -> bool:
+        return current_scope() is not None
+
+    async def make_room(self) -> None:
         """Delete finished jobs of all functions that this node may serve, since some may have no worker."""
         with suppress(NetworkError):
             names = [name for name in await self._function_names() if self._runtime.access.allows(Act.OFFER, name)]

@@ -24,7 +24,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.budget import KEY_BYTES, StoreUsage
+from zmesh.state.budget import StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.flow_control import Reply, WatchSender, send_results
 from zmesh.state.protocol.kv_codec import (
@@ -395,7 +395,11 @@ class StrongService:
             if message.leader:  # the client needs a node to ask
                 message = replace(message, leader=self._host_of(message.leader))
         elif isinstance(message, CommandResults | LeasesRenewed) and (replica := self.replica) is not None:
-            message = replace(message, usage=(_used_bytes(replica), self.client.budget.own_limit_bytes))
+            usage, record = self.client.budget.assess(replica.store)
+            # A leader that has results has applied its whole log, so the size is current.
+            if record is not None and isinstance(message, CommandResults):
+                replica.pending.propose([encode_command(Txn((), (record,)))], lambda _results: None)
+            message = replace(message, usage=(usage.used_bytes, usage.limit_bytes))
         self._send(node_id, message)
 
     def _knows_refusals(self, node_id: str) -> bool:
@@ -601,7 +605,8 @@ class StrongService:
                 hosted.server.handle_timeout(now)
         if replica.is_leader:
             self._reconcile_members(now, replica)
-            self.client.budget.update(StoreUsage(_used_bytes(replica), self.client.budget.own_limit_bytes))
+            usage, _ = self.client.budget.assess(replica.store)
+            self.client.budget.update(usage)
         else:
             self._host.damaged.clear()  # another leader may readmit them; members that are still damaged ask again
         return True
@@ -762,10 +767,6 @@ class StrongService:
         self._is_leaving = True
         await self._host.close()
         await self.client.budget.close()
-
-
-def _used_bytes(replica: RaftReplica) -> int:
-    return replica.store.used_bytes + KEY_BYTES * len(replica.store)
 
 
 def _is_worker(record: NodeRecord) -> bool:

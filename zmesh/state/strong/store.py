@@ -26,6 +26,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import (
     InternalError,
+    JournalError,
     LeaseGone,
     LockLost,
     MinorityPartition,
@@ -34,11 +35,12 @@ from zmesh.errors import (
     RequestTimeout,
     UsageError,
 )
+from zmesh.security.crypto.sealing import MAGIC
 from zmesh.state.api.locks import IN_USE, TTL_S, Lock, LockSettings, checked_lock_ttl
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
-from zmesh.state.budget import StoreBudget, is_growth
-from zmesh.state.protocol.chunks import reference_in
+from zmesh.state.budget import StoreBudget
+from zmesh.state.protocol.chunks import JOBS, reference_in
 from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
@@ -229,7 +231,9 @@ class StrongStore(ABC):
     async def load(self, item: KeyValue, timeout_s: float) -> KeyValue | None:
         """Replace a reference by the value in its chunks. Returns None if they are gone because the key has changed.
 
-        A value that only looks like a reference, or whose chunks are damaged, is returned as it is stored.
+        Raises ``JournalError`` if the chunks of an agent's state are damaged, since the agent would use any bytes.
+        A job's value is then returned as it is stored, and fails to decode. A value that only ends like a reference is
+        returned too.
         """
         reference = reference_in(item.value)
         if reference is None:
@@ -240,7 +244,10 @@ class StrongStore(ABC):
             return msgspec.structs.replace(item, value=value)
         if await self._stored(item.key, timeout_s) != item:
             return None
-        logger.error("the chunks of %r are missing or damaged: write the value again, or restore a backup", item.key)
+        reason = f"the chunks of {item.key!r} are missing or damaged: write the value again, or restore a backup"
+        if not item.key.startswith(JOBS) and item.value.removeprefix(MAGIC) == reference.encode():
+            raise JournalError(reason)
+        logger.error("%s", reason)
         return item
 
     async def _stored(self, key: str, timeout_s: float) -> KeyValue | None:
@@ -266,7 +273,7 @@ class StrongStore(ABC):
                     before = None
                     with suppress(Refused):
                         before = await self.value(put.key, timeout_s)
-                    if is_growth(None if before is None else before.value, put.value):
+                    if self.budget.is_growth(None if before is None else before.value, put.value):
                         raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
             return await self._commit(txn, timeout_s, fence, ttl_s, writer or self)
 
