@@ -632,18 +632,23 @@ class CloneClientMachine(PatternMachine[bool]):
         self._silent_at = now + self._pulse.silence_s
         if update.key == HUGZ:
             return []
-        is_missing = not self._subtree and update.number > self.number + 1
-        if is_missing and now >= self._asked_at + self._pulse.heartbeat_s:
+        if self._follows_gap(update) and now >= self._asked_at + self._pulse.heartbeat_s:
             effects = self._reload(now)
             self._early_updates.append(update)
             return effects
         return self._follow(now, update)
+
+    def _follows_gap(self, update: Update) -> bool:
+        return not self._subtree and update.number > self.number + 1
 
     def _follow(self, now: float, update: Update) -> list[Effect[bool]]:
         change = self._changes.pop(update.uuid, None)
         done: list[Effect[bool]] = [DeliverItem(True, change.ticket)] if change is not None else []
         if update.number <= self.number:
             return done
+        if self._follows_gap(update):
+            # The client requests at most one snapshot per heartbeat, so this gap is repaired a little later.
+            self._refresh_at = min(self._refresh_at, self._asked_at + self._pulse.heartbeat_s)
         self.number = update.number
         return [*self._apply(now, update), *done]
 
@@ -806,7 +811,7 @@ class CloneServerMachine(PatternMachine[Any]):
             return []
         if update.uuid and update.uuid in self._applied:  # the client missed the update: repeat it, and change nothing
             value = self.values.get(update.key, b"")
-            return [self._publish(now, update._replace(value=value, properties=self._properties(now, update.key)))]
+            return [self._publish(update._replace(value=value, properties=self._properties(now, update.key)))]
         if update.value and update.key not in self.values and len(self.values) >= self._max_keys:
             self.dropped += 1
             return []
@@ -820,17 +825,17 @@ class CloneServerMachine(PatternMachine[Any]):
         self._expires_at.pop(update.key, None)
         if not update.value:
             self.values.pop(update.key, None)
-            return self._publish(now, update)
+            return self._publish(update)
         self.values[update.key] = update.value
         seconds = decode_lifetime(update.properties)
         if seconds is not None:
             self._expires_at[update.key] = now + seconds
             heapq.heappush(self._expiries, (now + seconds, update.key))
-        return self._publish(now, update)
+        return self._publish(update)
 
-    def _publish(self, now: float, update: Update) -> Effect[Any]:
+    def _publish(self, update: Update) -> Effect[Any]:
+        """Number an update. It does not replace a heartbeat, because clients of other subtrees do not receive it."""
         self._number += 1
-        self._heartbeat_at = now + self._heartbeat_s
         return SendMessage(UPDATES, encode_update(update._replace(number=self._number)))
 
 

@@ -151,6 +151,25 @@ def test_a_client_changes_a_silent_server_and_reloads_when_an_update_is_missing(
     assert copy.values == {b"k": b"3"}
 
 
+@pytest.mark.parametrize("is_loading", [False, True])
+def test_a_gap_soon_after_a_snapshot_request_is_repaired_one_heartbeat_later(is_loading) -> None:
+    client = CloneClientMachine(1, ME, random=Random(1))
+    client.start(0.0)
+    messages = [("snapshots 0", Update(b"KTHXBAI", 5)), ("updates 0", Update(b"k", 7, value=b"1"))]
+    for socket, update in reversed(messages) if is_loading else messages:
+        client.receive(0.1, socket, encode_update(update))
+    assert client.next_deadline() == 1.0
+    assert SendMessage("snapshots 0", [b"ICANHAZ?", b""]) in client.handle_timeout(1.0)
+
+
+def test_a_busy_server_sends_heartbeats_for_the_clients_of_quiet_subtrees() -> None:
+    server = CloneServerMachine()
+    server.start(0.0)
+    server.handle_timeout(0.0)
+    server.receive(0.9, CHANGES, encode_update(Update(b"/busy/k", value=b"1")))
+    assert server.handle_timeout(1.0) == [SendMessage(UPDATES, encode_update(Update(b"HUGZ")))]
+
+
 def test_a_client_reloads_when_its_subscription_comes_into_force() -> None:
     copy = CloneClientMachine(1, ME, random=Random(1))
     copy.start(0.0)
