@@ -1,8 +1,16 @@
-"""``Keystore``: the keys of one mesh in a directory of this machine (docs/spec/04-trust.md, section 7).
+"""``Keystore``: the directory in which a machine keeps its keys for one mesh (docs/spec/04-trust.md, section 7).
+
+The mesh's certificate authority (CA) certifies each *machine*. The machine then certifies its additional nodes and its
+clients itself (``desk/2``, ``desk/cli-5c0f11aa``), so a process can start without contacting a CA. A machine is a CA if
+it has the root CA key, or a *delegation*: a certificate from that key that allows it to certify other machines.
+
+All processes of a machine share the directory. A starting node calls ``Keystore.claim``, in which ``NodeIssuer`` picks
+a free name and certifies it, and ``NodeStore`` saves the keys and takes the name's file lock. The node holds that lock
+as an ``IdentityLock``. The operating system releases it after a crash, so the locks also show which nodes are running.
 
     HOME/MESH/mesh.msgpack     the mesh's name, the authority's public key and the gate key, as every member has them
     HOME/MESH/machine          this machine's name, which a new host name does not change
-    HOME/MESH/rulings.msgpack  revocations, shares in the authority, and the policy
+    HOME/MESH/rulings.msgpack  the CA's signed decisions: revocations, delegations and the policy
     HOME/MESH/policies/        the policies that were in force here
     HOME/MESH/members.msgpack  certificates of the known machines
     HOME/MESH/inventory.msgpack  all machines that were admitted, their last contacts, and the invitations
@@ -112,19 +120,21 @@ from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh")
 
-# how long before its expiry a certificate should be renewed: its machine is warned, and may enrol again
+# This long before its certificate expires, a machine is warned, and may enrol again.
 RENEW_AHEAD_MS = 30 * DAY_MS
 CLIENT_LIFE_MS = 2 * DAY_MS  # commands run for seconds; the rest allows for clocks that are wrong
-SERIAL_BYTES = 7  # of certificates that a machine signs; random, and long enough to be unique
+# A machine gives its certificates random serial numbers, which are long enough to be unique.
+SERIAL_BYTES = 7
 GUARD = ".lock"
 GUARD_TIMEOUT_S = 10.0  # the guard is held for milliseconds, and only for longer by a process that was suspended
-# session numbers start at the incarnation, and no start of a node opens more sessions than this
+# The incarnation advances by this much if the clock was set back. Session numbers start at the incarnation, and no run
+# of a node opens more sessions than this.
 CLOCK_SET_BACK_MS = 1_000_000
-MAX_DIGITS = 19
+MAX_INCARNATION_DIGITS = 19
 
 MACHINE = "machine"
-RESTORED_ON = "restored"  # the name of a file beside the root CA key
-# stands for the founder of the Raft store if its name is not known
+RESTORED_ON = "restored"  # the file that names the machine on which the root CA key was restored
+# This placeholder is stored as the founder of the Raft store if the founder's name is unknown.
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
@@ -151,7 +161,7 @@ class Keystore:
         self._directory = home / mesh
         self._nodes = NodeStore(self._directory / "nodes")
         self._rulings: Rulings | None = None
-        self._ruled_by = b""  # the key of the authority that made them
+        self._rulings_key = b""  # the root CA public key with which ``_rulings`` was opened
 
     def exists(self) -> bool:
         """Whether this machine is a member of the mesh: it has created it, or was enrolled in it."""
@@ -162,11 +172,11 @@ class Keystore:
         return is_there(self._directory / "authority" / "key.msgpack")
 
     def rulings(self) -> Rulings:
-        """The revocations and the shares in the authority that this machine knows of."""
+        """The CA's signed decisions that this machine knows of, such as revocations and delegations."""
         mesh = self._mesh()
-        if self._rulings is None or self._ruled_by != mesh.authority_public:
+        if self._rulings is None or self._rulings_key != mesh.authority_public:
             self._rulings = self.open_rulings()
-            self._ruled_by = mesh.authority_public
+            self._rulings_key = mesh.authority_public
         else:
             self._rulings.refresh()
         return self._rulings
@@ -177,7 +187,7 @@ class Keystore:
         return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
-        """A new object with the rulings, for a running node, which has to notice changes of the file."""
+        """Load a separate copy of the rulings. A running node needs its own, to detect changes of the file."""
         authority_public = self._mesh().authority_public
         return Rulings(mesh_id_of(authority_public), authority_public, self._directory / "rulings.msgpack")
 
@@ -211,14 +221,14 @@ class Keystore:
         directory = self._directory / "authority"
         key = load(directory / "key.msgpack", AuthorityFile)
         if key is None:
-            share = self._issuer(mesh).share()
-            if share is None:
+            delegation = self._issuer(mesh).delegation()
+            if delegation is None:
                 raise KeystoreError(
                     f"this machine is not a CA of the mesh {self._name!r}: run this on the machine that created the "
                     "mesh, or on another one listed by `zmesh authority list`"
                 )
             make_directory(directory)
-            return Authority(directory, mesh, share)
+            return Authority(directory, mesh, delegation)
         check_directory(directory, private=True)
         if signing_public_of(key.signing_seed) != mesh.authority_public:
             raise KeystoreError(f"the CA key in {directory} belongs to another mesh: restore it from a backup")
@@ -254,7 +264,7 @@ class Keystore:
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
             records.next_serial = max(records.next_serial, now_ms)  # above all serials that the lost machine has used
-            records.certificates = self._remembered() | records.certificates
+            records.certificates = self._known_certificates() | records.certificates
             if new_strong_store and records.strong_founder == FIRST_MACHINE:
                 records.strong_founder = ""
             elif not new_strong_store:
@@ -265,8 +275,8 @@ class Keystore:
         write_private(directory / RESTORED_ON, names[0].encode() if names else b"")
         save(directory / "key.msgpack", AuthorityFile(seed))
 
-    def _remembered(self) -> dict[str, IssuedCertificate]:
-        """The names of all machines that this one knows. They are not free, whoever has certified them."""
+    def _known_certificates(self) -> dict[str, IssuedCertificate]:
+        """The certificates of all known machines, by name. A restored CA must treat these names as taken."""
         mesh = self._mesh()
         found = {}
         for name, certificate in self.rulings().members().items():
@@ -278,7 +288,8 @@ class Keystore:
     def administration(self) -> Administration:
         """The object that makes rulings about members. Raises ``KeystoreError`` as ``authority`` does."""
         authority = self.authority()
-        inventory = self.inventory()  # with rulings of its own: one that the disk refuses must not stay in memory
+        # The inventory has its own copy of the rulings, so a ruling that cannot be saved does not stay in the cache.
+        inventory = self.inventory()
         return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
     def inventory(self) -> Inventory:
@@ -295,9 +306,9 @@ class Keystore:
         return list(self.inventory().listing(now_ms, warns=False).machines)
 
     def remembered(self) -> tuple[str, ...]:
-        """The addresses of members that a node of this machine has stored last. Raises ``KeystoreError``.
+        """The member addresses that a node of this machine stored most recently. Raises ``KeystoreError``.
 
-        A node that starts for the first time uses them, and a client, which stores none.
+        Clients, and nodes that start for the first time, use these because they have no stored addresses of their own.
         """
         files = [self._nodes.path(name) / ADDRESSES for name in self._nodes.names()]
         with explained("read", self._nodes.path("")):
@@ -310,7 +321,7 @@ class Keystore:
         return tuple(names) if all(map(NAME_PATTERN.fullmatch, names)) else ()
 
     def remember_voters(self, voters: Sequence[str]) -> None:
-        """Store their names, for the errors of nodes that start while none of them is up. Raises ``KeystoreError``."""
+        """Store the Raft voters' names, so that errors can list them while all are down. Raises ``KeystoreError``."""
         write_private(self._directory / VOTERS, "".join(f"{name}\n" for name in voters).encode())
 
     def claim(self, node_id: str | None, *, client: bool, now_ms: int) -> IdentityLock:
@@ -354,18 +365,18 @@ class Keystore:
         return name
 
     def is_disk_full(self) -> bool:
-        """Whether the disk has no room for new data. If it has, the reserve for starting is filled again."""
-        with suppress(OSError):  # the directory is gone, which those who write to it report
+        """Whether the disk is full. If there is room, this also refills the reserve file for starting nodes."""
+        with suppress(OSError):  # a missing directory is reported by the code that writes to it
             if spare_bytes(self._directory) < HEADROOM_BYTES:
                 return True
             keep_shared_reserve(self._directory)
         return False
 
     def renew(self, identity: Identity, *, client: bool, now_ms: int) -> Identity:
-        """The identity of a running node, with a certificate that is valid for longer, if there is one.
+        """Return a running node's identity with a renewed certificate, or unchanged if none is due or available.
 
-        Returns ``identity`` unchanged before half of the certificate's life is over, and if there is no better one. An
-        enrolled machine only has a better one after ``save_enrolled`` or ``save_renewed``.
+        Renewal is due after half of the certificate's lifetime, or when the machine's own certificate has changed. A
+        machine without the root CA key cannot extend its own certificate: see ``save_enrolled`` and ``save_renewed``.
         """
         not_before_ms, not_after_ms = identity.period_ms
         is_half_spent = not_after_ms - now_ms <= (not_after_ms - not_before_ms) // 2
@@ -382,15 +393,15 @@ class Keystore:
         return renewed if is_better or is_outdated else identity
 
     def _is_outdated(self, identity: Identity) -> bool:
-        """Whether the authority has issued a new certificate for this machine since the identity got its own."""
+        """Whether the identity's chain lacks the newest certificate that the CA has issued for this machine."""
         machine = self._nodes.load(identity.node_id.partition("/")[0])
         if machine is None:
             return False
-        newest = decode_chain(self._issuer(self._mesh()).given(machine) or machine.certificate)
+        newest = decode_chain(self._issuer(self._mesh()).delegation_certificate(machine) or machine.certificate)
         return decode_chain(identity.certificate)[-len(newest) :] != newest
 
     def whom_to_ask(self, addresses: Sequence[str]) -> Invitation:
-        """An invitation without a secret, for questions to the holders of the authority at these addresses."""
+        """An invitation without a secret, with which a member sends requests to the CAs at these addresses."""
         mesh = self._mesh()
         return Invitation(
             addresses=tuple(addresses),
@@ -404,32 +415,32 @@ class Keystore:
         )
 
     def authority_part(self) -> AuthorityPart:
-        """This machine's part in the authority, which decides whether it can certify others."""
+        """Whether this machine has the root CA key, a delegation, or neither."""
         if self.has_authority():
             return AuthorityPart.FOUNDING
-        return AuthorityPart.SHARE if self._issuer(self._mesh()).share() is not None else AuthorityPart.NONE
+        return AuthorityPart.SHARE if self._issuer(self._mesh()).delegation() is not None else AuthorityPart.NONE
 
     def to_renew(self, node_id: str, now_ms: int, *, is_founder_there: bool) -> StoredNode | None:
-        """The keys and certificate of this machine, if a holder of the authority should renew the certificate now.
+        """This machine's keys and certificate if a CA should renew the certificate now, otherwise None.
 
-        That is due once half of its life is over. A certificate that a share has signed is replaced as soon as the
-        root CA key can be reached: the new one stays valid if the delegation ends, and earlier versions of zmesh
-        accept it. So is one whose roles the authority has changed, because earlier versions go by the certificate.
+        Renewal is due after half of the lifetime, and after a change of roles, because earlier versions read the roles
+        from the certificate. A certificate from a delegated CA is also replaced as soon as the root CA is reachable
+        (``is_founder_there``): the new certificate outlasts the delegation, and earlier versions accept it.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
         if machine is None or self.has_authority():
             return None
-        given = self._issuer(self._mesh()).given(machine)
-        links = decode_chain(given or machine.certificate)
+        delegation = self._issuer(self._mesh()).delegation_certificate(machine)
+        links = decode_chain(delegation or machine.certificate)
         leaf = links[0].certificate
         holder = key_names(machine.keys.curve_public, machine.keys.signing_public).holder
-        if not given and self.rulings().role_changes().given.get(holder, leaf.roles) != leaf.roles:
+        if not delegation and self.rulings().role_changes().given.get(holder, leaf.roles) != leaf.roles:
             return machine
         is_half_spent = leaf.not_after_ms - now_ms <= (leaf.not_after_ms - leaf.not_before_ms) // 2
         return machine if is_half_spent or (len(links) > 1 and is_founder_there) else None
 
     def save_renewed(self, machine: StoredNode, certificate: bytes, now_ms: int) -> None:
-        """Store a certificate that a holder of the authority has renewed. Raises ``KeystoreError`` if it is invalid."""
+        """Store a certificate that a CA has renewed. Raises ``KeystoreError`` if the certificate is invalid."""
         renewed = StoredNode(machine.name, machine.keys, certificate)
         self._issuer(self._mesh()).check_valid(renewed, now_ms)
         with self._nodes.guard():
@@ -474,7 +485,7 @@ class Keystore:
         return path
 
     def journals(self) -> dict[str, Path]:
-        """The files of durable messages, by node. Only those that exist."""
+        """The existing files of durable messages, by node name."""
         paths = {name: self._nodes.path(name) / JOURNAL for name in self.names()}
         return {name: path for name, path in paths.items() if is_there(path)}
 
@@ -560,7 +571,8 @@ class Keystore:
             self._check_replaceable(mine, enrolled.authority_public)
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
-                has_data = any(self._directory.glob("nodes/*/*.sqlite"))  # one that was created for pairing has none
+                # A mesh that was created only for pairing has no databases.
+                has_data = any(self._directory.glob("nodes/*/*.sqlite"))
                 self._directory.rename(self._home / aside)
             logger.log(
                 logging.WARNING if has_data else logging.INFO,
@@ -597,7 +609,8 @@ class Keystore:
             names = self._nodes.names()
             machines = filter(None, (self._nodes.load(name) for name in names if "/" not in name))
             for lost in [each.name for each in machines if rulings.is_forgotten(each.certificate)]:
-                for name in reversed(names):  # the machine's own comes last, since it shows that the others are lost
+                # The machine's own name is retired last, so that an interrupted run still finds the remaining nodes.
+                for name in reversed(names):
                     if name.partition("/")[0] == lost:
                         self._nodes.retire(name)
                 logger.warning(
@@ -642,7 +655,7 @@ class Keystore:
 
     @contextmanager
     def _new_mesh(self, mesh: MeshFile) -> Iterator[Path]:
-        """A directory to fill. At the end of the block it becomes the mesh's, unless another process was quicker."""
+        """Yield a temporary directory, then rename it to the mesh directory unless another process was first."""
         import shutil  # slow to import, and a machine needs it once
 
         make_directory(self._home)
@@ -735,10 +748,10 @@ class IdentityLock:
             write_private(self._directory / ANNOUNCEMENT, json.dumps(content).encode())
 
     def renumber(self, now_ms: int, above: int) -> int:
-        """Choose a new incarnation, store it and return it. Raises ``KeystoreError``.
+        """Choose, store and return a new incarnation, which identifies this run of the node.
 
-        It is the present time, or a greater number if the clock was set back: it exceeds ``above`` and all earlier
-        incarnations. ``above`` is one that other nodes remember, and that this directory may not have.
+        The incarnation is normally ``now_ms``, but always exceeds the earlier ones and ``above``. Pass as ``above`` an
+        incarnation that other nodes remember, in case this directory has lost it. Raises ``KeystoreError``.
         """
         above = max(above, self.incarnation)
         if self._directory is None:
@@ -746,7 +759,7 @@ class IdentityLock:
             return self.incarnation
         path = self._directory / "incarnation"
         data = read_private(path) or b"0"
-        if not (data.isdigit() and len(data) < MAX_DIGITS):
+        if not (data.isdigit() and len(data) < MAX_INCARNATION_DIGITS):
             raise KeystoreError(f"the file {path} is corrupt: remove it")
         incarnation = next_incarnation(now_ms, max(above, int(data)))
         write_private(path, str(incarnation).encode())
@@ -769,11 +782,11 @@ class IdentityLock:
                 lock.release()
 
 
-Claim = IdentityLock  # its name in the first release, and in the pickles of that
+Claim = IdentityLock  # programs and pickles of the first release use this name
 
 
 def read_addresses(path: Path) -> tuple[str, ...]:
-    """The addresses that ``IdentityLock.remember`` has stored in a file; none without one. Raises ``KeystoreError``."""
+    """Read the addresses that ``IdentityLock.remember`` has stored, if any. Raises ``KeystoreError``."""
     data = read_private(path)
     if data is None:
         return ()
@@ -787,7 +800,7 @@ def read_addresses(path: Path) -> tuple[str, ...]:
 
 
 def next_incarnation(now_ms: int, last: int) -> int:
-    """The incarnation of the start that follows the start ``last``."""
+    """The incarnation after ``last``: the current time, unless the clock was set back."""
     return now_ms if now_ms > last else last + CLOCK_SET_BACK_MS
 
 
@@ -818,8 +831,9 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
         )
 
 
-MANY_RUNNING = 8  # nodes of a machine
-REUSE_EACH_S = 0.1  # for each of them
+# The list of running nodes is cached if it is longer than this, for a time proportional to its length.
+CACHE_ABOVE_NODES = 8
+CACHE_PER_NODE_S = 0.1
 
 
 class NodeStore:
@@ -827,12 +841,16 @@ class NodeStore:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._many_running: list[RunningNode] = []  # the last result of ``running_at_once``, if it was long
-        self._many_running_until = 0.0
+        self._cached_running: list[RunningNode] = []
+        self._cache_expires_at = 0.0
 
     @contextmanager
     def guard(self) -> Iterator[None]:
-        """Exclude other processes: claiming a node and listing the running ones both try locks, one at a time."""
+        """Hold the directory-wide lock, called the *guard*.
+
+        Listing the running nodes briefly takes each free node lock. Without the guard, a starting node could mistake
+        that for a running process.
+        """
         make_directory(self._directory)
         lock = FileLock(self._directory / GUARD)
         lock.acquire(GUARD_TIMEOUT_S)
@@ -914,13 +932,12 @@ class NodeStore:
             return self._announced(filter(self._is_locked, self.names()))
 
     def running_at_once(self) -> list[RunningNode]:
-        """As ``running``. While another process has the guard, no lock can be tried, and all announced nodes count.
+        """Like ``running``, but never waits. While another process holds the guard, crashed nodes may be listed too.
 
-        A long list is reused for a while. Each of its nodes may be polling it, which would cost the square of their
-        number.
+        A long list is cached, because all of its nodes may be polling it, which would have a quadratic cost.
         """
-        if time.monotonic() < self._many_running_until:
-            return list(self._many_running)
+        if time.monotonic() < self._cache_expires_at:
+            return list(self._cached_running)
         names = self.names()
         guard = FileLock(self._directory / GUARD)
         try:
@@ -929,9 +946,9 @@ class NodeStore:
         finally:
             guard.release()
         running = self._announced(names)
-        if len(running) > MANY_RUNNING:
-            self._many_running = list(running)
-            self._many_running_until = time.monotonic() + REUSE_EACH_S * len(running)
+        if len(running) > CACHE_ABOVE_NODES:
+            self._cached_running = list(running)
+            self._cache_expires_at = time.monotonic() + CACHE_PER_NODE_S * len(running)
         return running
 
     def _announced(self, names: Iterable[str]) -> list[RunningNode]:
@@ -956,7 +973,7 @@ def default_node_name() -> str:
 
 
 def _names_below(machine: str) -> Iterator[str]:
-    """The names of a machine's further nodes."""
+    """The names for a machine's additional nodes: ``desk/2``, ``desk/3``, and so on."""
     return (f"{machine}/{number}" for number in range(2, MAX_NAMES_TRIED))
 
 
@@ -984,18 +1001,18 @@ class NodeIssuer:
         self._authority = authority
         self._rulings = rulings
 
-    def given(self, node: StoredNode) -> bytes:
+    def delegation_certificate(self, node: StoredNode) -> bytes:
         """The certificate of the root CA key that gives this node a delegation; empty if there is none."""
         ruling = self._rulings.ruling_on(key_names(node.keys.curve_public, node.keys.signing_public))
         return ruling.certificate if ruling is not None and ruling.standing is Standing.AUTHORITY else b""
 
-    def share(self) -> Share | None:
+    def delegation(self) -> Share | None:
         """This machine's delegation, if it has one."""
         for name in self.own_names():
             node = self._nodes.load(name)
             if node is None:
                 continue
-            if certificate := self.given(node):
+            if certificate := self.delegation_certificate(node):
                 return Share(name, node.keys.signing_seed, certificate)
         return None
 
@@ -1004,7 +1021,7 @@ class NodeIssuer:
         return bool(self._verifier.revocation_of(node.certificate))
 
     def lock_node(self, node_id: str | None, now_ms: int) -> tuple[StoredNode, FileLock]:
-        """The node ``node_id``, or the first one that is free. It is locked, and has a valid certificate."""
+        """Lock and certify the node ``node_id``, or the first free node if that is None."""
         for name in self._candidates(node_id, now_ms):
             lock = self._nodes.try_lock(name)
             if lock is None:
@@ -1025,14 +1042,14 @@ class NodeIssuer:
         issuer = self._client_issuer(node_id, now_ms)
         name = f"{issuer.name}/cli-{os.urandom(4).hex()}"
         keys = NodeKeys.generate()
-        return StoredNode(name, keys, self._delegate(issuer, name, keys, now_ms, CLIENT_LIFE_MS))
+        return StoredNode(name, keys, self._sign_as_machine(issuer, name, keys, now_ms, CLIENT_LIFE_MS))
 
     def renew(self, node: StoredNode, *, client: bool, now_ms: int) -> StoredNode:
         """The node with the certificate that it would get if it started now."""
         if not client:
             return self._certified(node.name, now_ms)
         issuer = self._certified(node.name.partition("/")[0], now_ms)
-        return StoredNode(node.name, node.keys, self._delegate(issuer, node.name, node.keys, now_ms, CLIENT_LIFE_MS))
+        return StoredNode(node.name, node.keys, self._sign_as_machine(issuer, node.name, node.keys, now_ms, CLIENT_LIFE_MS))
 
     def own_names(self) -> list[str]:
         """The names of this machine that the authority has certified. The machine's own name comes first."""
@@ -1049,18 +1066,20 @@ class NodeIssuer:
         return any(self._is_valid(name, at_ms) for name in self.own_names())
 
     def _candidates(self, node_id: str | None, now_ms: int) -> Iterator[str]:
+        """The names that a starting node tries, in order."""
         if node_id is not None:
             if not NAME_PATTERN.fullmatch(node_id):
                 raise KeystoreError(f"invalid node name {node_id!r}: use 1-63 letters, digits, '.', '_' or '-'")
             yield node_id
         elif self._authority is not None:
-            yield from self._founders_names()
+            yield from self._root_ca_candidates()
         else:
             names = self._enrolled_names(now_ms)
             yield from names
             yield from _names_below(names[0])
 
-    def _founders_names(self) -> Iterator[str]:
+    def _root_ca_candidates(self) -> Iterator[str]:
+        """The names that a starting node tries on the machine with the root CA key, which can certify new names."""
         own = self.own_names()
         if own and not self.has_machine_name():
             yield from _names_below(own[0])  # own[0] belongs to a node that may start again at any time
@@ -1070,8 +1089,8 @@ class NodeIssuer:
             yield first
             own = self.own_names()
             if first in own:  # the node is running; otherwise another machine has the name
-                # Earlier versions numbered further nodes like machines. The files of those nodes are found by these
-                # names.
+                # Earlier versions named additional nodes like machines (``desk-2``). Reuse those names, so that the
+                # nodes find their files.
                 if len(own) > 1:  # trying all numbers takes milliseconds
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)
@@ -1101,6 +1120,7 @@ class NodeIssuer:
         )
 
     def _client_issuer(self, node_id: str | None, now_ms: int) -> StoredNode:
+        """The node whose key signs a new client's certificate."""
         if node_id is not None:
             return self._certified(node_id.partition("/")[0], now_ms)
         if self._authority is None or self.own_names():
@@ -1125,10 +1145,10 @@ class NodeIssuer:
     def _certificate(self, name: str, keys: NodeKeys, stored: StoredNode | None, now_ms: int) -> bytes:
         if "/" in name:
             issuer = self._certified(name.partition("/")[0], now_ms)
-            return self._delegate(issuer, name, keys, now_ms, MAX_DELEGATED_LIFE_MS)
+            return self._sign_as_machine(issuer, name, keys, now_ms, MAX_DELEGATED_LIFE_MS)
         if stored is not None:
-            if given := self.given(stored):
-                return given
+            if delegation := self.delegation_certificate(stored):
+                return delegation
             if self._authority is None or not self._needs_renewal(stored, now_ms):
                 return stored.certificate
         if self._authority is not None:
@@ -1146,8 +1166,8 @@ class NodeIssuer:
             return refusal.reason_code is RefusalReason.EXPIRED  # a new certificate would only hide any other fault
         return verified.not_after_ms - now_ms < NODE_LIFE_MS // 2
 
-    def _delegate(self, issuer: StoredNode, name: str, keys: NodeKeys, now_ms: int, life_ms: int) -> bytes:
-        """Sign a certificate with this machine's key. Returns its chain, which includes the machine's own one."""
+    def _sign_as_machine(self, issuer: StoredNode, name: str, keys: NodeKeys, now_ms: int, life_ms: int) -> bytes:
+        """Certify a node or client with this machine's key. Returns the chain, including the machine's certificate."""
         above = decode_chain(issuer.certificate)
         link = above[0]
         not_before_ms = max(now_ms, link.certificate.not_before_ms)  # the clock here may lag behind the authority's
@@ -1164,11 +1184,12 @@ class NodeIssuer:
         return encode_chain([sign(certificate, issuer.keys.signing_seed), *above])
 
     def check_valid(self, node: StoredNode, now_ms: int) -> None:
+        """Raise ``KeystoreError`` unless the node may start with its certificate."""
         try:
             verified = self._verifier.verify(node.certificate, now_ms, node.keys.curve_public)
         except CertificateRefused as refusal:
             if refusal.reason_code is RefusalReason.REVOKED:
-                return  # it may have been reinstated since: let it start, and other nodes accept or refuse it
+                return  # the machine may have been reinstated, so let its peers decide
             remedy = ""
             if refusal.reason_code is RefusalReason.EXPIRED:
                 remedy = "; to renew it, run `zmesh-node --join STRING` with a new string from `zmesh invite`"

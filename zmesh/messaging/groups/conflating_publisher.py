@@ -27,10 +27,12 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-MAX_SUBJECTS: Final = 10_000  # that wait in a buffer, or for an agent: as many as a group retains by default
-MAX_WAITING_BYTES: Final = 256 * 1024 * 1024  # the same in bytes: ten images in 4K. Buffers share their payloads
-MAX_SUBSCRIPTIONS: Final = 10_000  # a peer chooses how many it has
-MESSAGE_BYTES: Final = 32  # in a round, beside payload, group and key
+# These limit what waits in one buffer, or for one agent: as many subjects as a group retains by default, and the bytes
+# of ten 4K images. Buffers share their payloads.
+MAX_SUBJECTS: Final = 10_000
+MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
+MAX_SUBSCRIPTIONS: Final = 10_000  # limits the memory that peers can make this node use
+MESSAGE_BYTES: Final = 32  # the overhead of a message in a round, besides its payload, group and key
 
 
 def subject_of(message: LatestMessage) -> Subject:
@@ -70,7 +72,7 @@ class LatestMessages:
         self.size = 0
 
     def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
-        """Add a message. Yields those that are lost by that; a retained one is no loss."""
+        """Add a message, and yield each message that it displaces, except a superseded retained message."""
         subject = subject_of(message)
         before = self.by_subject.get(subject)
         self.by_subject[subject] = message
@@ -103,14 +105,14 @@ class ConflationBuffer:
         self.node_id = node_id
         self.topic = topic
         self.priority = priority
-        self.not_from: int | None = None  # the only member, if it is on this node: it does not get its own messages
+        self.not_from: int | None = None  # a sole local member, whose own messages are skipped
         self.waiting = LatestMessages()
         self.is_wanted = True  # the subscriber allows a round
-        self.asked: list[Subject] = []  # its question, which is not answered yet
+        self.asked: list[Subject] = []  # the subjects of the subscriber's unanswered refresh request
         self.is_sending = False  # a large message waits for the link
 
     def take_round(self) -> tuple[list[LatestMessage], int]:
-        """Take a frame of small messages, or a large one. Also returns how many subjects of a question that covers."""
+        """Take a frame of small messages, or one large message. Also returns how many ``asked`` subjects it covers."""
         asked = self.asked
         self.asked = []
         waiting = self.waiting
@@ -158,7 +160,7 @@ class ConflatingPublisher:
         links.on_renewed.append(self._allow_all)
 
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
-        """Add a subscription, or let one that is repeated have a round. Returns False if there are too many."""
+        """Add or renew a subscription, and allow it one round. Returns False if there are too many subscriptions."""
         if (node_id, topic) not in self.buffers:
             if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
                 return False
@@ -209,7 +211,7 @@ class ConflatingPublisher:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def offer(self, group: str, prefix: str, frame: PublishedMessages) -> None:
-        """Let the messages of a frame replace those that wait. ``prefix`` is that of their ids."""
+        """Put a frame's messages into all matching buffers. ``prefix`` is the prefix of their message ids."""
         if not (subscriptions := self._buffers_of(group)):
             return
         messages, replaced = latest_of(group, frame)
@@ -272,7 +274,7 @@ class ConflatingPublisher:
             self._send_soon(buffer)
 
     def _allow_all(self, node_id: str) -> None:
-        """A round, or the request for the next one, may be lost with a session."""
+        """Allow the node a new round, because a round or request may have been lost with the previous session."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 
@@ -320,7 +322,7 @@ class ConflatingPublisher:
         self._send_soon(buffer)
 
     def send_all(self) -> None:
-        """Send what waits without being asked, because this node leaves."""
+        """Send all buffered messages without waiting for requests, because this node is shutting down."""
         self._is_leaving = True
         for node_id, topic in self.buffers:
             self.subscribe(node_id, topic)

@@ -1,8 +1,14 @@
 """Conflation at the subscriber: agents that have joined a group with ``newest=True``.
 
-A *subject* is a group, a publishing agent and a key; a newer message replaces an older one of the same subject. The
-publisher (``conflating_publisher.py``) sends a *round* of the latest messages whenever this node requests one. The
-agents of a node share their subscriptions, and a ``ConflatedFeed`` is one subscription at one publisher.
+Such an agent wants the latest value, like a camera's current frame, and never a backlog. A newer message replaces an
+older one of the same *subject*, which is a group, a publishing agent and a key.
+
+Delivery is pulled, so that no queue can form. The publisher (``conflating_publisher.py``) sends one batch of its latest
+messages, called a *round*, and waits until this node requests the next. If a message has become stale here before the
+agent is ready for it, this node first sends a *refresh request*, which asks for newer messages of the waiting subjects.
+
+``ConflatingSubscribers`` receives the rounds for the whole node, and keeps the protocol state in a ``ConflatedFeed``
+per publisher, subscription and priority. Each agent has a ``ConflatingSubscriber``, which fills its mailbox.
 """
 
 from __future__ import annotations
@@ -59,28 +65,34 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 
-STALE_S: Final = 0.03  # a message that has waited longer may have a successor: about one picture of a camera
-ANSWER_S: Final = 0.25  # for the answer to that question. Then the agent gets what there is: the publisher may be gone
-ROUND_FADING: Final = 0.8  # with each round, of the time that the last answer took: it may have been an exception
-MAX_PASSED_OVER: Final = 2  # how often the agent may take another message first, before this one joins its mailbox
+# A message that has waited longer than this, about one video frame, may have been superseded.
+STALE_S: Final = 0.03
+# If a refresh takes longer than this, the publisher may be gone, and the agent gets the stale message.
+REFRESH_TIMEOUT_S: Final = 0.25
+# The round-trip estimate decays with each round, so that one slow reply is forgotten.
+RTT_DECAY: Final = 0.8
+# After the agent has taken this many other messages, a conflated message is queued even in a busy mailbox.
+MAX_PASSED_OVER: Final = 2
 
 
 class ConflatedFeed:
     """The messages of one priority that one publisher sends for one subscription of this node."""
 
-    __slots__ = ("asked", "asked_at", "delay_ms", "incarnation", "is_owed", "node_id", "priority", "round_s", "topic")
+    __slots__ = ("refreshing", "refresh_sent_at", "delay_ms", "incarnation", "needs_request", "node_id", "priority", "rtt_s", "topic")
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
-        """``topic`` is empty for a publisher of an earlier version, which sends everything, and answers no question."""
+        """``topic`` is empty if the publisher runs an earlier version, which sends every message unrequested."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
-        self.is_owed = False  # the publisher waits until this node asks for the next round
-        self.asked: list[Subject] = []  # the open question
-        self.asked_at = -inf
-        self.round_s = 0.0  # how long an answer takes: to ask is of no use for a message that has waited less
-        self.delay_ms = 0  # of a round that has not waited, by the wall clocks of both nodes, which may differ
+        self.needs_request = False  # the publisher is waiting for this node to request the next round
+        self.refreshing: list[Subject] = []  # the subjects of the unanswered refresh request
+        self.refresh_sent_at = -inf
+        # This estimates the round-trip time. A refresh is pointless for a message that is younger than that.
+        self.rtt_s = 0.0
+        # This is the baseline one-way delay, including the clock offset. Any delay above it counts as a round's age.
+        self.delay_ms = 0
 
 
 class PendingLatest:
@@ -90,11 +102,11 @@ class PendingLatest:
 
     def __init__(self) -> None:
         self.waiting = LatestMessages()
-        self.fresh_at: dict[Subject, float] = {}  # when each was last known to be the newest
+        self.fresh_at: dict[Subject, float] = {}  # when each waiting message was last known to be the newest
 
 
 class InFlightCredit:
-    """The credit window of the message that an agent has not finished."""
+    """Counts the bytes of the message that an agent has not finished, and wakes the subscriber on their release."""
 
     __slots__ = ("_subscriber", "held_bytes")
 
@@ -117,20 +129,21 @@ class ConflatingSubscriber:
 
     def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
         self.agent_id = mailbox.agent_id
-        self.topics: dict[bytes, int] = {}  # its subscriptions, and how many retained messages it wants of each
+        self.topics: dict[bytes, int] = {}  # the number of retained messages wanted, by subscribed topic
         self.served_at = -inf
         self._runtime = runtime
         self._unicast = unicast
         self._mailbox = mailbox
         self._due = due
-        # Feeds are served round-robin.
+        # Both lists are indexed by priority. The feeds of one priority are served round-robin.
         self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
-        # The number of the last message of each subject: retained messages and copies may repeat it.
+        # The last message number of each subject filters out duplicates: retained messages and urgent copies.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        self._passed_over = 0  # how often the agent has taken another message while one waited here
-        self._overtaken = 0  # how often in a row a lower priority had to wait: at the limit, it goes first
-        self._is_asking = False  # the next message waits until the publisher has confirmed that it is the latest
+        self._passed_over = 0  # how many other messages the agent has taken ahead of the conflated ones
+        # This counts consecutive deliveries ahead of a lower priority. At ``FAIRNESS_INTERVAL``, the lowest goes first.
+        self._overtaken = 0
+        self._awaits_refresh = False  # the next message waits until the publisher has confirmed that it is the latest
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
@@ -142,9 +155,9 @@ class ConflatingSubscriber:
             self._seen.clear()
 
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
-        """Let messages replace those that wait.
+        """Queue messages for the agent, replacing older messages of the same subjects.
 
-        Even without any, the next round is requested when the agent is ready.
+        Even if ``messages`` is empty, the feed's next round is requested once the agent is ready.
         """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
@@ -155,7 +168,7 @@ class ConflatingSubscriber:
             if message.number <= self._seen.get(key, 0):
                 continue
             if not self._may_publish(feed, message):
-                self._lose(
+                self._record_loss(
                     feed,
                     message,
                     LossCause.REFUSED,
@@ -167,7 +180,7 @@ class ConflatingSubscriber:
                 self._seen.popitem(last=False)
             for lost, cause in pending.waiting.put(message):
                 pending.fresh_at.pop(subject_of(lost), None)
-                self._lose(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
+                self._record_loss(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
             pending.fresh_at[subject] = fresh_at
         self.wake()
 
@@ -188,11 +201,11 @@ class ConflatingSubscriber:
             for feed in [feed for feed in by_feed if feed.topic == topic or not self.topics]:
                 for message in by_feed.pop(feed).waiting.by_subject.values():
                     if cause is not None:
-                        self._lose(feed, message, cause, "the agent was closed while the message was queued")
+                        self._record_loss(feed, message, cause, "the agent was closed while the message was queued")
         if self._timer is not None and not self.topics:
             self._timer.cancel()
 
-    def _lose(self, feed: ConflatedFeed, message: LatestMessage, cause: LossCause, detail: str) -> None:
+    def _record_loss(self, feed: ConflatedFeed, message: LatestMessage, cause: LossCause, detail: str) -> None:
         prefix = id_prefix_of(feed.node_id, feed.incarnation, topic_of(message.group))
         record_loss = partial(self._runtime.losses.record, from_agent=message.from_agent, to_agent=self.agent_id)
         record_loss(cause, prefix, message.number, detail=detail, from_node=feed.node_id)
@@ -201,26 +214,26 @@ class ConflatingSubscriber:
 
     def advance(self) -> None:
         """Give the agent what it is ready for, by priority. Called from the loop, never from a task."""
-        self._is_asking = False
+        self._awaits_refresh = False
         for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
             by_feed = self._pending[priority]
             in_flight = self._in_flight[priority]
-            while by_feed and not in_flight.held_bytes and self._step(by_feed, in_flight):
+            while by_feed and not in_flight.held_bytes and self._deliver_next(by_feed, in_flight):
                 pass
 
-    def _step(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
-        """Ask for rounds, and hand over the next message. Returns whether one was handed over."""
-        is_ready = not self._is_asking and self._is_ready()
+    def _deliver_next(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
+        """Request a round for each drained feed, and deliver at most one message. Returns whether one was taken."""
+        is_ready = not self._awaits_refresh and self._is_ready()
         for feed in [feed for feed, pending in by_feed.items() if not pending.fresh_at]:
             if is_ready or feed.priority >= HIGH:
                 del by_feed[feed]
-                self._want(feed)
+                self._request_round(feed)
         for feed, pending in by_feed.items():
             if not pending.fresh_at:
                 continue
             subject, message = next(iter(pending.waiting.by_subject.items()))
             is_urgent = feed.priority >= HIGH and len(message.payload) <= INLINE_BYTES
-            if not is_urgent and not (is_ready and self._is_settled(feed, pending, subject)):
+            if not is_urgent and not (is_ready and self._ensure_fresh(feed, pending, subject)):
                 return False
             del pending.fresh_at[subject]
             by_feed[feed] = by_feed.pop(feed)
@@ -229,7 +242,7 @@ class ConflatingSubscriber:
         return False
 
     def _is_ready(self) -> bool:
-        """Whether the agent would take a message now, or has preferred others often enough."""
+        """Whether the agent can take a message now, or has already taken ``MAX_PASSED_OVER`` others first."""
         if not self._mailbox.is_occupied:
             self._passed_over = 0
             return True
@@ -241,27 +254,28 @@ class ConflatingSubscriber:
         self._passed_over += 1
         self.wake()
 
-    def _want(self, feed: ConflatedFeed) -> None:
-        if feed.is_owed and not feed.asked:  # else the round would grow old behind the answer
-            feed.is_owed = False
+    def _request_round(self, feed: ConflatedFeed) -> None:
+        # A round that is requested during a refresh would become stale while it queues behind the reply.
+        if feed.needs_request and not feed.refreshing:
+            feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
-    def _is_settled(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
-        """Whether a message is as new as any that can be had. If that is not known, ask its publisher."""
+    def _ensure_fresh(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
+        """Whether the subject's message is fresh, or its refresh has timed out. Starts a refresh if necessary."""
         now = self._runtime.clock()
-        if now - pending.fresh_at[subject] <= max(STALE_S, feed.round_s) or not feed.topic:
+        if now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s) or not feed.topic:
             return True
-        if not feed.asked:
-            feed.asked = list(islice(pending.waiting.by_subject, MAX_ASKED))
-            feed.asked_at = now
-            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.asked))
-        wait_s = feed.asked_at + ANSWER_S - now
+        if not feed.refreshing:
+            feed.refreshing = list(islice(pending.waiting.by_subject, MAX_ASKED))
+            feed.refresh_sent_at = now
+            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.refreshing))
+        wait_s = feed.refresh_sent_at + REFRESH_TIMEOUT_S - now
         if wait_s <= 0.001:  # a timer may be a millisecond early
             return True
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._runtime.loop.call_later(wait_s, self.wake)
-        self._is_asking = True
+        self._awaits_refresh = True
         return False
 
     def _deliver(self, feed: ConflatedFeed, message: LatestMessage, in_flight: InFlightCredit) -> None:
@@ -271,13 +285,14 @@ class ConflatingSubscriber:
         if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             return  # the agent has left the group
         access = runtime.access
-        if self._may_publish(feed, message) is False:  # by a new policy. None: the publisher has gone
-            self._lose(
+        # The policy may have changed while the message waited. None only means that the publisher has gone.
+        if self._may_publish(feed, message) is False:
+            self._record_loss(
                 feed, message, LossCause.REFUSED, "the policy does not allow the sending agent to publish to this group"
             )
             return
         if not access.may_here(Act.SUBSCRIBE, group):
-            self._lose(
+            self._record_loss(
                 feed, message, LossCause.REFUSED, "the policy does not allow this node to subscribe to the group"
             )
             return
@@ -316,7 +331,7 @@ class DueSubscribers:
         self._subscribers[subscriber] = None
 
     def _advance(self) -> None:
-        """The one that has waited longest goes first: a handler that blocks the loop makes the others' messages old."""
+        """Advance the least recently served subscriber first, because a blocking handler delays all later ones."""
         subscribers = self._subscribers
         self._subscribers = {}
         for subscriber in sorted(subscribers, key=lambda subscriber: subscriber.served_at):
@@ -339,7 +354,7 @@ class ConflatingSubscribers:
         unicast: UnicastChannel,
         own: ConflatingPublisher,
     ) -> None:
-        """``own`` has the subscriptions to what this node publishes."""
+        """``own`` is this node's publisher, which serves the subscriptions to locally published messages."""
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._members = members
@@ -362,7 +377,7 @@ class ConflatingSubscribers:
         subscriber.join(topic, last)
         self.by_topic.setdefault(topic, {})[subscriber] = None
         self._index.add(group, topic)
-        self._changed(topic)
+        self._on_members_changed(topic)
         self.ask_retained(self._runtime.node_id, topic)
         return topic
 
@@ -376,7 +391,7 @@ class ConflatingSubscribers:
             del self._by_agent[agent_id]
         del self.by_topic[topic][subscriber]
         if self.by_topic[topic]:
-            self._changed(topic)
+            self._on_members_changed(topic)
             return False
         del self.by_topic[topic]
         self._index.discard(group_of(topic) or "", topic)
@@ -386,15 +401,15 @@ class ConflatingSubscribers:
                 feeds.pop((topic, priority), None)
         return True
 
-    def _changed(self, topic: bytes) -> None:
-        """Let the present members of a subscription ask for its next rounds."""
+    def _on_members_changed(self, topic: bytes) -> None:
+        """Update a subscription after a join or leave, so that its current agents request the next rounds."""
         subscribers = self.by_topic[topic]
         self._own.subscribe(
             self._runtime.node_id, topic, next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
         )
         for feeds in self._feeds.values():
             for feed in feeds.values():
-                if feed.topic == topic and feed.is_owed:
+                if feed.topic == topic and feed.needs_request:
                     for subscriber in subscribers:
                         subscriber.put(feed, (), 0.0)
 
@@ -425,16 +440,17 @@ class ConflatingSubscribers:
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def renew(self, node_id: str) -> None:
-        """Forget the questions to a node, which may be lost with a session."""
+        """Forget the refresh requests to a node, because they may have been lost with the previous session."""
         for feed in self._feeds.get(node_id, {}).values():
-            feed.asked = []
+            feed.refreshing = []
 
     def forget_peer(self, node_id: str) -> None:
-        """The messages of a publisher that is gone are still handed over, without questions to it."""
+        """Stop sending requests to a publisher that is gone. Its waiting messages are still delivered."""
         for feed in self._feeds.pop(node_id, {}).values():
-            feed.is_owed = False
-            feed.asked = [("", 0, "")]
-            feed.asked_at = -inf
+            feed.needs_request = False
+            # A dummy refresh that has already timed out prevents both new requests and waiting.
+            feed.refreshing = [("", 0, "")]
+            feed.refresh_sent_at = -inf
 
     def _feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
         feed = self._feeds.get(node_id, {}).get((topic, priority))
@@ -447,7 +463,7 @@ class ConflatingSubscribers:
         return feed
 
     def _receive(self, node_id: str, round_: ConflatedRound, body: bytes | None) -> None:
-        """Raises ``ProtocolViolation``."""
+        """Validate and accept a round that has arrived over a link. Raises ``ProtocolViolation``."""
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation(
@@ -455,10 +471,10 @@ class ConflatingSubscribers:
             )
         if body is not None:
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
-        self._take(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
+        self._accept_round(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
 
     def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
-        """Take the copy of an urgent round from the publish socket. Raises ``ProtocolViolation``."""
+        """Accept the copy of an urgent round that has bypassed a congested link. Raises ``ProtocolViolation``."""
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
@@ -470,36 +486,42 @@ class ConflatingSubscribers:
             known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]
             for subscriber in self.by_topic[round_.topic]:
                 wanted = [one for one in known if self._is_wanted(subscriber, round_.topic, one)]
-                subscriber.put(feed, self._for(subscriber, node_id, wanted), self._runtime.clock())
+                subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), self._runtime.clock())
 
-    def _take(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
+    def _accept_round(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
+        """Update the feed's delay estimates, and distribute a round to the subscribed agents."""
         runtime = self._runtime
         topic = round_.topic
         now = self._runtime.clock()
         if topic not in self.by_topic:
-            return  # left a moment ago
+            return  # the last agent has just left the group
         may_publish = runtime.access.may_publish
         if now < known_by and any(may_publish(node_id, m.group, m.from_agent) is None for m in round_.messages):
-            runtime.loop.call_later(ANSWER_S, self._take, node_id, round_, known_by)  # its record has not arrived
+            # The policy needs the sender's registry record, which has not arrived yet. Retry until ``known_by``.
+            runtime.loop.call_later(REFRESH_TIMEOUT_S, self._accept_round, node_id, round_, known_by)
             return
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
-        confirmed = feed.asked[: round_.covered]
-        if round_.covered:  # it was asked for just now: this shows how long a round takes
-            feed.asked = []
+        confirmed = feed.refreshing[: round_.covered]
+        # The publisher answers a refresh request immediately, so its reply measures the round-trip time.
+        if round_.covered:
+            feed.refreshing = []
             feed.delay_ms = delay_ms
-            feed.round_s = min(now - feed.asked_at, 2 * ANSWER_S)
+            feed.rtt_s = min(now - feed.refresh_sent_at, 2 * REFRESH_TIMEOUT_S)
         else:
-            feed.is_owed = True
+            feed.needs_request = True
             feed.delay_ms = min(feed.delay_ms, delay_ms)
-            feed.round_s *= ROUND_FADING
+            feed.rtt_s *= RTT_DECAY
         for subscriber in self.by_topic[topic]:
             wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
-            subscriber.put(feed, self._for(subscriber, node_id, wanted), now - (delay_ms - feed.delay_ms) / 1000)
+            subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), now - (delay_ms - feed.delay_ms) / 1000)
             subscriber.confirm(feed, confirmed, now)
 
     def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
-        """Of an agent's subscriptions that match a group, the oldest brings it: only one can know what is newest."""
+        """Whether the agent should get the message through this subscription.
+
+        If several subscriptions match, only the oldest delivers, because their rounds are not ordered among each other.
+        """
         if message.is_retained:
             return subscriber.topics[topic] > 0
         if len(subscriber.topics) == 1:
@@ -519,7 +541,7 @@ class ConflatingSubscribers:
         messages, replaced = latest_of(group, frame)
         feed = self._feed(node_id, incarnation, b"", frame.priority)
         for subscriber in subscribers:
-            if wanted := self._for(subscriber, node_id, messages):
+            if wanted := self._filter_for(subscriber, node_id, messages):
                 detail = detail_of(LossCause.SUPERSEDED, f"agent {subscriber.agent_id}")
                 record_loss = partial(
                     self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
@@ -528,10 +550,10 @@ class ConflatingSubscribers:
                     record_loss(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
                 subscriber.put(feed, wanted, self._runtime.clock())
 
-    def _for(
+    def _filter_for(
         self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
     ) -> list[LatestMessage]:
-        """Leave out the agent's own messages, and those of groups of which it gets every message anyway."""
+        """Filter out the agent's own messages, and messages of groups in which the agent is an ordinary member."""
         agent_id = subscriber.agent_id
         is_received_by = self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None

@@ -1,8 +1,11 @@
-"""Published messages that are sent over links: those too large for the publish socket, and conflated ones.
+"""Sends published messages to one node over its link, instead of to all subscribers over the PUB socket.
 
-A link already splits a large payload into chunks, lets urgent messages pass between them, and uses shared memory within
-a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses it for
-the ordinary members of groups, and the two ``conflating_*`` modules for members that want only the newest message.
+The PUB socket sends each frame whole, and to every subscriber of the topic. That suits neither a large message, which
+would delay everything behind it, nor conflated messages, which each subscriber pulls at its own pace. A link splits a
+large payload into chunks, lets urgent messages pass between them, and uses shared memory or TLS.
+
+``UnicastChannel`` carries typed messages over the links. The ``conflating_*`` and ``observer*`` modules build their
+protocols on it. ``LargeMessages`` uses it to send large frames and *repairs* (retransmissions) to ordinary members.
 """
 
 from __future__ import annotations
@@ -24,10 +27,12 @@ from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, Unic
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 from zmesh.messaging.runtime import NodeRuntime
 
-# The priority of every header: a frame's urgent record groups are read first, which could separate it from its body.
+# Headers always have normal priority. Urgent records of a frame are read first, so an urgent header could overtake its
+# body.
 NORMAL: Final = int(MessagePriority.NORMAL)
 HIGH: Final = int(MessagePriority.HIGH)
-HEADER_BYTES: Final = 40  # after its topic, these contain the numbers that identify a published frame or a page
+# This many bytes after the topic are enough to identify a published frame or a page of retained messages.
+HEADER_BYTES: Final = 40
 
 
 class UnicastChannel:
@@ -41,15 +46,16 @@ class UnicastChannel:
         self._runtime = runtime
         self._links = links
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
-        self._bodies: dict[str, bytes] = {}  # by node: a body whose header comes next
-        self.limits: dict[str, int] = {}  # by known peer: its largest body; 0 for an earlier version, which takes none
+        self._bodies: dict[str, bytes] = {}  # each node's last body, until its header arrives
+        # This is the largest body that each peer accepts, in bytes. It is 0 for earlier versions, which accept none.
+        self.limits: dict[str, int] = {}
         self.taking_repairs: dict[str, None] = {}  # peers that accept a whole published frame as a body
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
 
     def register(self, kind: type[UnicastMessage], receive: Callable[[str, Any, bytes | None], None]) -> None:
-        """``receive`` gets the sending node, the header and its body."""
+        """Register the handler of a header type. It is called with the sending node, the header and the body."""
         self._receivers[kind] = receive
 
     def set_peer(self, node_id: str, limit_bytes: int, *, takes_repairs: bool) -> None:
@@ -68,7 +74,7 @@ class UnicastChannel:
         self._bodies.pop(node_id, None)
 
     def send_control(self, node_id: str, header: UnicastMessage) -> None:
-        """Send a header without a body, even without credit: each protocol above has only a few in flight."""
+        """Send a header without a body. This ignores flow control, because each caller has only a few in flight."""
         if node_id == self._runtime.node_id:
             self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
@@ -83,11 +89,11 @@ class UnicastChannel:
         return number
 
     def is_too_large(self, node_id: str, size: int) -> bool:
-        """Whether a peer is known not to take a body of this size."""
+        """Whether ``size`` exceeds the peer's limit for bodies. False if the limit is unknown."""
         return size > self.limits.get(node_id, size)
 
     def report_too_large(self, node_id: str, prefix: str, number: int, size: int) -> None:
-        """Count a message that a node does not get, and tell the operator why."""
+        """Record the loss of a message that exceeds a peer's size limit, and report an incident."""
         why = f"has max_message_bytes={self.limits[node_id]}: raise that limit"
         if not self.limits[node_id]:
             why = "runs an older version of zmesh, which limits published messages to 1 MiB: upgrade it"
@@ -98,7 +104,10 @@ class UnicastChannel:
     def _receive(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        """Unicast messages hold no credit of the link: the windows of topics, and the rounds, limit them."""
+        """Pair each header with the preceding body, and call its handler.
+
+        Returns 0, so that no link credit is held: topics and conflated subscriptions have their own flow control.
+        """
         node_id = outbox.origin.node_id
         for payload in record_group.payloads:
             if record_group.message_type == BODY:
@@ -121,20 +130,21 @@ class LargeMessages:
         self._links = links
         self._unicast = unicast
         self._away = away
-        # By node and topic: the sizes of what the node has not acknowledged, by number. A page has a negative one,
-        # and a repair its first bytes instead.
+        # These are the sizes of the unacknowledged frames, by node and topic. The inner key detects duplicates. It is a
+        # frame's first message number, a negative number for a retained page, or the leading bytes of a repair.
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
-        self._acked: dict[str, int] = {}  # by node: its link's position at the last call of ``progressing``
+        self._acked: dict[str, int] = {}  # each link's acknowledged position at the last call of ``progressing``
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
-        """Send a frame, unless it is on its way. If it cannot be sent now, the subscriber asks for it later."""
+        """Send a frame, unless it is already in flight. If it cannot be sent now, the subscriber requests it later."""
         if node_id not in self._away and self._unicast.limits.get(node_id, 0) >= len(frame.body):
             self._start(node_id, topic, frame.first, frame)
 
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
-        """Send a published frame or a retained page: with the link's next frame if the path has room, else in turn.
+        """Retransmit a published frame or a page of retained messages.
 
-        A subscriber on a slow path asks for all frames that are still on their way, which may be a whole window.
+        If the link has room, the data joins its next frame. Otherwise it is sent under flow control, because a
+        subscriber on a slow network requests all frames that are still in flight, which may be a whole window.
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
@@ -146,6 +156,7 @@ class LargeMessages:
             self._start(node_id, topic, data[: len(topic) + HEADER_BYTES], LargeFrame(0, priority, b"", data))
 
     def _start(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
+        """Send a frame in the background, unless it is a duplicate or too many bytes are in flight."""
         sizes = self._in_flight.setdefault((node_id, topic), {})
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
         if key not in sizes and not is_full:
@@ -169,7 +180,10 @@ class LargeMessages:
         return [node_id for node_id, _ in self._in_flight]
 
     def progressing(self) -> list[tuple[str, bytes]]:
-        """The nodes and topics whose large messages have moved on since the last call: they are slow, not stopped."""
+        """The nodes and topics with frames in flight whose link has advanced since the last call.
+
+        Such a subscriber is slow, but not stalled.
+        """
         before = self._acked
         links = self._links.by_node
         self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._in_flight if node_id in links}

@@ -19,7 +19,7 @@ from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
 from zmesh.functions.jobs.diagnostics.stacks import INNER_FRAMES, SourceLine, frames_of
-from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, stand_in
+from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, placeholder_class
 from zmesh.messaging.protocol.frames import encodable
 
 if TYPE_CHECKING:
@@ -231,20 +231,20 @@ class _Rebuilder:
         kind = find_class(recorded.classes[0], self._function)
         has_class = kind is not None
         if kind is None:
-            kind = self._stand_in(recorded.classes, is_cause)
+            kind = self._placeholder_class(recorded.classes, is_cause)
         try:
             error = self._instance(kind, recorded, has_class)
         except (TypeError, ValueError, LookupError):
             if not is_cause:
                 raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
-            error = stand_in(recorded.classes[0], (Exception,))(recorded.text)
+            error = placeholder_class(recorded.classes[0], (Exception,))(recorded.text)
         if recorded.cause is not None:
             object.__setattr__(error, "__cause__", self._exception(recorded.cause, is_cause=True))
         if recorded.frames:
             vars(error)[INNER_FRAMES] = recorded.frames
         return error
 
-    def _stand_in(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
+    def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
         """Only for a class that no handler can match: one that is private to the step, or that of a cause."""
         bases: list[type[Exception]] = []
         for name in classes:
@@ -257,8 +257,8 @@ class _Rebuilder:
             if kind is not None and not any(issubclass(base, kind) for base in bases):
                 bases.append(kind)
         with suppress(TypeError):  # a class of an extension module may allow no subclasses
-            return stand_in(classes[0], tuple(bases))
-        return stand_in(classes[0], (Exception,))
+            return placeholder_class(classes[0], tuple(bases))
+        return placeholder_class(classes[0], (Exception,))
 
     def _instance(self, kind: Any, recorded: RecordedError, has_class: bool) -> Exception:
         args = tuple(self._value(part, f"an argument of a {kind.__name__}") for part in recorded.args)

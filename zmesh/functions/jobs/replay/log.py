@@ -19,20 +19,20 @@ from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.status import JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KIB, Put
 
-# The store is held in memory, and keeps ten logs for each job.
+# Logs are small, because the Raft store replicates every write, and keeps up to ten logs for each job.
 MAX_LOG_RECORDS: Final = 100
 MAX_LOG_BYTES: Final = 16 * KIB
 MAX_MESSAGE_BYTES: Final = 4 * KIB
-MAX_NAME_BYTES: Final = 200  # of a logger or a level
+MAX_NAME_BYTES: Final = 200  # limits the name of a logger or a level
 FLUSH_DELAY_S: Final = 1.0  # a shorter attempt stores its log only with its outcome
-FLUSH_BYTES_PER_S: Final = 4 * KIB  # each write has the whole log, so a longer one is written less often
+FLUSH_BYTES_PER_S: Final = 4 * KIB  # each write contains the whole log, so a long log is written less often
 
 CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)
 
 
 @cache
 def _install_hook() -> None:
-    """See each record after the application's handlers have.
+    """Patch ``logging`` to capture each record after the application's handlers have processed it.
 
     A handler on the root logger would disable ``basicConfig`` and ``lastResort``, and ``dictConfig`` would remove it. A
     record factory would see records before filters have dropped or redacted them.
@@ -44,14 +44,14 @@ def _install_hook() -> None:
         call_handlers(self, record)
         log = CURRENT_LOG.get()
         if log is not None:
-            with suppress(Exception):  # such as a wrong format string, which the handlers have reported
+            with suppress(Exception):  # the handlers have already reported errors such as a bad format string
                 log.add(record)
 
     logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]  # see the docstring
 
 
 def _concerns_job(record: logging.LogRecord) -> bool:
-    """The node's background tasks inherit the context of whichever job has caused them to start."""
+    """Filter out records of the node's background tasks, which inherit the context of the job that started them."""
     if record.name == "zmesh.jobs":
         return record.levelno >= logging.WARNING
     return record.name.partition(".")[0] not in ("zmesh", "asyncio")
@@ -66,12 +66,13 @@ class AttemptLog:
     __slots__ = ("_added", "_attempt", "_is_flush_scheduled", "_records", "_stored", "_written_bytes")
 
     def __init__(self, attempt: AttemptContext) -> None:
-        is_cleanup = attempt.claim.record.state is JobState.CANCELLED  # its status is final, so it is not listed
-        self._attempt = None if is_cleanup else attempt  # until it is closed
+        # A cancelled job's status is final and does not list the cleanup attempt, so that attempt stores no log.
+        is_cleanup = attempt.claim.record.state is JobState.CANCELLED
+        self._attempt = None if is_cleanup else attempt  # None once the log is closed
         self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
         self._added = 0
         self._stored = 0
-        self._written_bytes = 0  # by the last write
+        self._written_bytes = 0  # the size of the last write
         self._is_flush_scheduled = False
 
     @property
@@ -109,7 +110,8 @@ class AttemptLog:
         attempt = self._attempt
         if attempt is None or self.is_flushed:
             return
-        if not self._written_bytes:  # a caller that cancels the job takes its size from the status
+        # Count the log in the status now, because a caller that cancels the job reads the job's size from there.
+        if not self._written_bytes:
             attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
             attempt.journal.flush_soon()
         added = self._added
@@ -125,7 +127,8 @@ class AttemptLog:
     async def _flush_later(self) -> None:
         await asyncio.sleep(max(FLUSH_DELAY_S, self._written_bytes / FLUSH_BYTES_PER_S))
         await self.flush()
-        self._is_flush_scheduled = False  # before the check, so that no record of another thread is missed
+        # Clear the flag before the check, so that a record from another thread is not missed.
+        self._is_flush_scheduled = False
         if not self.is_flushed:
             self._is_flush_scheduled = True
             self._flush_soon()
