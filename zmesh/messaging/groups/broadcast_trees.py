@@ -49,10 +49,10 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# A new node skips the broadcasts before the positions in a message of the first kinds, and not in one of the second.
+# A new node skips all broadcasts before the positions in a HELLO or ANSWER. These equivalent kinds prevent that.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
-FIRST_TRY_S: Final = 3.0  # for the first neighbours: all nodes of the mesh make their connections at that time
-GREETED_S: Final = 10.0  # by then a new member has been greeted, if the mesh has had a broadcast
+FIRST_TRY_S: Final = 3.0  # the timeout for the first neighbours, while all nodes are connecting at once
+GREETED_S: Final = 10.0  # a new member is greeted within this time, if the mesh has had a broadcast
 
 
 class _Member(Struct):
@@ -105,8 +105,8 @@ class BroadcastTrees:
         self._neighbours: dict[str, NeighbourLink] = {}
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
         self._origins: dict[str, tuple[int, Origin]] = {}  # by node: its incarnation, and the origin of its messages
-        self._unverified: dict[str, str] = {}  # by origin without a known certificate: who passed on its broadcast
-        self._credit: SharedCredit | None = None  # of the frame that is being received or published
+        self._unverified: dict[str, str] = {}  # the neighbour that forwarded an unverified broadcast, by origin
+        self._credit: SharedCredit | None = None  # belongs to the frame that is being received or published
         self._encoded: tuple[Gossip, bytes] | None = None
         dispatcher.register(self.receive, Kind.TREE)
 
@@ -127,7 +127,7 @@ class BroadcastTrees:
         self._overlay.changed(now)
         sender = self._unverified.pop(node_id, "")
         if sender in self._neighbours:
-            self._add(now, sender, is_greeting=True)  # then it repeats what could not be verified
+            self._add(now, sender, is_greeting=True)  # makes the sender repeat the unverified broadcasts
 
     def member_away(self, node_id: str) -> None:
         """Leave a node that is dead, or has left, out of the trees."""
@@ -143,7 +143,7 @@ class BroadcastTrees:
         self._members.pop(node_id, None)
         self._first_receivers.pop(node_id, None)
         self._origins.pop(node_id, None)
-        self._do(self.machine.forget(node_id))
+        self._apply(self.machine.forget(node_id))
 
     def _may_be_neighbour(self, node_id: str) -> bool:
         member = self._members.get(node_id)
@@ -152,7 +152,7 @@ class BroadcastTrees:
     # -- on in a wide mesh, off in a small one -------------------------------------------------------------------------
 
     def turn_on(self, positions: Iterable[tuple[str, int, int]]) -> None:
-        """Use the trees in a wide mesh. ``positions``: nodes, incarnations, the numbers expected next from PUB/SUB."""
+        """Start using the trees. ``positions`` has each node's incarnation and next message number from PUB/SUB."""
         self.is_on = True
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
@@ -200,7 +200,7 @@ class BroadcastTrees:
                 self._wake(self._runtime.clock())
             self._own.add(machine.own.expected)
         credit = self._credit = self._own.credit_for(len(data))
-        self._do(machine.publish(self._runtime.clock(), count, len(data), SignedFrame(data, b"", None)))
+        self._apply(machine.publish(self._runtime.clock(), count, len(data), SignedFrame(data, b"", None)))
         self._credit = None
         credit.release()
 
@@ -211,7 +211,7 @@ class BroadcastTrees:
 
     @property
     def delivered(self) -> int:
-        """The neighbours that it was pushed to have all of this node's broadcasts below this number."""
+        """All of this node's broadcasts below this number have reached the neighbours to which they were pushed."""
         undelivered = self._own.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
@@ -258,7 +258,7 @@ class BroadcastTrees:
             return
         if self._is_dormant or self.machine.is_new:
             self._wake_for(now, message)
-        self._do(self.machine.receive(now, sender, message))
+        self._apply(self.machine.receive(now, sender, message))
 
     def _wake_for(self, now: float, message: TreeMessage) -> None:
         """Wake if the message shows that there has been a broadcast."""
@@ -309,11 +309,11 @@ class BroadcastTrees:
     def _add(self, now: float, node_id: str, *, is_greeting: bool) -> None:
         self._drop_link(node_id)
         self._neighbours[node_id] = NeighbourLink(self._runtime, self._links.link_to_node(node_id))
-        self._do(self.machine.add(now, node_id, is_greeting=is_greeting))
+        self._apply(self.machine.add(now, node_id, is_greeting=is_greeting))
 
     def _remove(self, now: float, node_id: str) -> None:
         self._drop_link(node_id)
-        self._do(self.machine.remove(now, node_id))
+        self._apply(self.machine.remove(now, node_id))
 
     def _drop_link(self, node_id: str) -> None:
         neighbour = self._neighbours.pop(node_id, None)
@@ -336,7 +336,7 @@ class BroadcastTrees:
         """Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
-            self._do(self.machine.handle_timeout(now))
+            self._apply(self.machine.handle_timeout(now))
         if not self.is_on:
             return earliest(self.machine.next_deadline())
         for node_id, neighbour in list(self._neighbours.items()):
@@ -372,17 +372,17 @@ class BroadcastTrees:
             logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
         elif neighbour.is_held_back and neighbour.has_room:
             neighbour.is_held_back = False
-            self._do(self.machine.resume(node_id))
+            self._apply(self.machine.resume(node_id))
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _do(self, effects: Iterable[TreeEffect]) -> None:
+    def _apply(self, effects: Iterable[TreeEffect]) -> None:
         self._runtime.timers.wake()
         for effect in effects:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
-                if self._credit is not None:  # it is the frame that is being received
+                if self._credit is not None:  # the effect is about the frame that is being received
                     self._deliver(effect.frame, self._credit)
             else:
                 self._report_lost(effect)
@@ -468,7 +468,7 @@ class SharedCredit:
         return self._holders > 0
 
 
-HELD_WINDOW_DIVISOR: Final = 8  # of a window: an agent that holds less leaves the neighbours enough credit
+HELD_WINDOW_DIVISOR: Final = 8  # an agent may hold 1/8 of a window without starving the neighbours of credit
 
 
 class DeliveredFrame:
@@ -499,33 +499,33 @@ class DeliveredFrame:
             self._credit.release()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the agent holds much, and has finished nothing for ``wait_s``."""
+        """Whether the agent holds at least ``max_bytes``, and has finished nothing for ``wait_s``."""
         return credit.consumer.held_bytes >= self._max_bytes and now - credit.consumer.progress_at >= wait_s
 
 
 # -- broadcasts of this node, until its neighbours have them: for receipts and for backpressure ------------------------
 
-MAX_FRAMES: Final = 512  # that no neighbour has acknowledged
+MAX_FRAMES: Final = 512  # publishing waits once this many frames are unacknowledged
 
 
 class OwnFrame:
     """A frame that this node has published, on its way to neighbours."""
 
-    __slots__ = ("_given_up", "_is_somewhere", "_sent", "_waiting", "first")
+    __slots__ = ("_given_up", "_has_any_ack", "_sent", "_waiting", "first")
 
     def __init__(self, first: int) -> None:
         self.first = first
-        self._waiting = 0  # links that had no room for it yet
-        self._sent: dict[Outbox, int] = {}  # its record's number on each link that has not acknowledged it
+        self._waiting = 0  # the number of links that have not sent the frame yet
+        self._sent: dict[Outbox, int] = {}  # the frame's record number on each link that has not acknowledged it
         self._given_up: dict[Outbox, int] = {}  # the same for links that are not waited for, and may only be slow
-        self._is_somewhere = False  # a neighbour has acknowledged it
+        self._has_any_ack = False  # a neighbour has acknowledged it
 
     def waits(self) -> None:
         """Count one more link that will send the frame."""
         self._waiting += 1
 
     def left(self, sent: tuple[Outbox, int] | None) -> None:
-        """Count one link less: it has sent the frame as that record, or with None has dropped it."""
+        """Record that a link has sent the frame, as (link, record number), or has dropped it (None)."""
         self._waiting -= 1
         if sent is not None:
             self._sent[sent[0]] = sent[1]
@@ -539,13 +539,13 @@ class OwnFrame:
         """Whether a neighbour has the frame, and no other acknowledgement is expected."""
         for link, number in list(self._sent.items()):
             is_acknowledged = link.is_acknowledged(number)
-            self._is_somewhere |= is_acknowledged
+            self._has_any_ack |= is_acknowledged
             if is_acknowledged or link.closed is not None:
                 del self._sent[link]
-        self._is_somewhere = self._is_somewhere or any(
+        self._has_any_ack = self._has_any_ack or any(
             link.is_acknowledged(number) for link, number in self._given_up.items()
         )
-        return self._is_somewhere and not self._sent and not self._waiting
+        return self._has_any_ack and not self._sent and not self._waiting
 
 
 class OwnBroadcasts:
@@ -605,7 +605,7 @@ class OwnBroadcasts:
 
 # -- one neighbour -----------------------------------------------------------------------------------------------------
 
-LAG_LIMIT_S: Final = 5.0  # without progress; as for subscribers in small meshes
+LAG_LIMIT_S: Final = 5.0  # a neighbour lags after this long without progress, like a subscriber in a small mesh
 
 
 class _Waiting(NamedTuple):
@@ -619,7 +619,7 @@ class NeighbourLink:
 
     def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
-        self.is_held_back = False  # it accepts nothing, so nothing more is sent to it
+        self.is_held_back = False  # the neighbour is stalled, so nothing more is sent to it
         self._runtime = runtime
         self._route = Route(link, Kind.TREE, 0, 0, 0, 0, 0)
         self._queue: deque[_Waiting] = deque()
@@ -652,9 +652,9 @@ class NeighbourLink:
                 waiting = self._queue[0]
                 sent = self.link, await self._send(waiting.payload)
                 self._progress_at = self._runtime.clock()
-                if self._queue and self._queue[0] is waiting:  # else the queue was cleared meanwhile
+                if self._queue and self._queue[0] is waiting:  # the queue may have been cleared during the send
                     self._queue.popleft()
-                    _is_done(waiting, sent)
+                    _finish(waiting, sent)
         except PeerLost:
             self.clear()  # the session is over, as ``is_over`` tells
         finally:
@@ -671,7 +671,7 @@ class NeighbourLink:
         queue = self._queue
         self._queue = deque()
         for waiting in queue:
-            _is_done(waiting, None)
+            _finish(waiting, None)
 
     @property
     def is_over(self) -> bool:
@@ -680,7 +680,7 @@ class NeighbourLink:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the neighbour may turn out to lag, or to be out of reach, by the mere passing of time."""
+        """Whether the neighbour needs periodic checks, because it may be lagging or unreachable."""
         return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
 
     def lags(self, now: float) -> bool:
@@ -702,7 +702,7 @@ class NeighbourLink:
         return 0.0 if self._unreached_at is None else now - self._unreached_at
 
 
-def _is_done(waiting: _Waiting, sent: tuple[Outbox, int] | None) -> None:
+def _finish(waiting: _Waiting, sent: tuple[Outbox, int] | None) -> None:
     if waiting.credit is not None:
         waiting.credit.release()
     if waiting.own is not None:

@@ -51,14 +51,14 @@ logger = logging.getLogger("zmesh.publish")
 
 NORMAL = int(MessagePriority.NORMAL)
 HIGH = int(MessagePriority.HIGH)
-# looked up once
+# These aliases avoid enum lookups on the hot path.
 _TYPE = MessageType.BROADCAST
 _RANK = MessagePriority.NORMAL
 
 BROADCAST_TOPIC: Final = b"*\0"
 GROUP: Final = b"g"[0]  # the first byte of a group's topic
 PATTERN: Final = b"p"[0]  # the first byte of a pattern's topic, on which nothing is published
-CONFLATED: Final = b"n"[0]  # the same for the newest messages of a group or a pattern, which come over the link
+CONFLATED: Final = b"n"[0]  # the first byte of a ``newest=True`` topic, whose messages arrive over the link
 
 
 def topic_of(group: str | None) -> bytes:
@@ -76,7 +76,7 @@ def conflated_topic_of(group: str) -> bytes:
 
 
 def id_prefix_of(node_id: str, incarnation: int, topic: bytes) -> str:
-    """With a message's number behind it, this is the id of a published message."""
+    """The prefix that, followed by a message's number, forms the id of a published message."""
     return f"{node_id}:{incarnation:x}:{topic[:-1].decode()}:"
 
 
@@ -85,7 +85,7 @@ def group_of(topic: bytes) -> str | None:
     return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
 
 
-MAX_FOUND: Final = 20_000  # topics whose receivers are remembered: as many as a peer may name
+MAX_FOUND: Final = 20_000  # limits the cache of receivers to as many topics as a peer may announce
 
 
 class PublishedMessages(Struct, gc=False):
@@ -100,7 +100,7 @@ class PublishedMessages(Struct, gc=False):
 
     @property
     def is_durable(self) -> bool:
-        """For a frame of a group: whether it is the copy for earlier versions of what comes from a journal."""
+        """Whether this group frame is a copy of a durable message, meant only for nodes of earlier versions."""
         return self.options is not None and self.options.message_type < SEALED
 
 
@@ -109,7 +109,10 @@ def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Retai
 
 
 def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
-    """Decrypt a sealed record. None, and a loss, if it cannot be opened, or had to be sealed and is not."""
+    """Decrypt a record if it is sealed.
+
+    Records a loss and returns None if that fails, or a required seal is missing.
+    """
     purpose = purpose_of_publication(record.from_agent, origin.group)
     if sealed_purpose(record.payload) == purpose:
         try:
@@ -170,11 +173,11 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
     return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
-UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring it within three seconds
+UNKNOWN_S: Final = 5.0  # how long to wait for a publisher's registry record, which heartbeats bring within 3 s
 
 
 class Newcomers:
-    """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
+    """Postpones the frames of agents that are not in the registry yet. Such frames are dropped, and repaired later."""
 
     def __init__(self, runtime: NodeRuntime) -> None:
         self._access = runtime.access
@@ -218,7 +221,7 @@ class LocalMembers:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._clock = runtime.clock
-        # By topic, those of patterns included: its agents, and how many retained messages each wants first.
+        # For each topic or pattern, this maps its agents to the number of retained messages that they want.
         self._members: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
         self._found: dict[bytes, tuple[int, ...]] = {}  # a cache: the agents that receive a topic
@@ -433,7 +436,7 @@ class LocalMembers:
             if callback is not None:
                 first_id = f"{origin.id_prefix}{first:x}"
                 callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
-        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
+        except (Exception, asyncio.CancelledError):  # nothing is awaited here, so the callback raised it
             logger.exception("the on_missed callback of agent %d raised an exception", agent_id)
 
     def count(self, topic: bytes) -> int:

@@ -36,7 +36,7 @@ WINDOW_BYTES: Final = 128 * 1024
 # These rates limit the CPU time that an observer costs a publisher, which may also be the node that prints.
 MAX_MESSAGES_PER_S: Final = 5000
 MAX_BYTES_PER_S: Final = 20_000_000
-# Peers choose how many observers they have, and programs how many groups.
+# These limits bound the memory that peers and programs can make a publisher use.
 MAX_OBSERVERS_PER_NODE: Final = 100
 MAX_GROUPS: Final = 10_000
 RETRY_S: Final = 1.0

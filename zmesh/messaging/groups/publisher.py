@@ -83,24 +83,24 @@ from zmesh.transport.interfaces import BroadcastSigning, PeerAddress
 logger = logging.getLogger("zmesh.publish")
 
 GROUP_TIMEOUT_S: Final = 2.0  # how long joining and leaving wait for the peers to confirm
-MAX_GROUPS: Final = 10_000  # in use at a time: each takes some kB here and at every subscriber
-ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when there are too many
-SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
-FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
-FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
-CHECK_INTERVAL_S: Final = 0.05  # between two checks of reminders and repeated requests, which wait 0.2 s or more
+MAX_GROUPS: Final = 10_000  # limits the groups in use, since each takes a few kB here and at every subscriber
+ROOM_INTERVAL_S: Final = 0.1  # the interval between searches for unused groups, at ``MAX_GROUPS``
+SUBSCRIBE_TIMEOUT_S: Final = 2.0  # allows for many round trips and handshakes
+FIRST_TIMEOUT_S: Final = 10.0  # a first publication waits longer if peers must get the announcement and connect
+FEW_MEMBERS: Final = 8  # up to this many nodes subscribe to each other in advance, which avoids that wait
+CHECK_INTERVAL_S: Final = 0.05  # the timer resolution for reminders and retries, which wait 0.2 s or more
 # A publisher that never has to wait yields to the loop this often, if conflating subscribers depend on that.
 PAUSE_S: Final = 0.002
-PAUSE_TICKS: Final = 4  # to read their requests, choose a round, start its task, and send it
+PAUSE_TICKS: Final = 4  # loop iterations to read a request, choose a round, start its task, and send it
 OBSERVERS_WAIT_S: Final = 1.0  # A leaving node sends to its observers for at most this long.
-QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
+QUEUED_BYTES: Final = 512  # the overhead of a queue group message: the group's name and the key
 
 
 class GroupMember(Protocol):
     """The part of an ``Agent`` that groups use."""
 
     agent_id: int
-    queues: dict[str, str]  # the queue that it is in, by group
+    queues: dict[str, str]  # the agent's queue in each group
 
 
 def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
@@ -169,7 +169,7 @@ class Groups:
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
-        # By name, with the address of the publish socket.
+        # This has each peer's record and the address of its publish socket, by node name.
         self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
         self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
@@ -256,7 +256,7 @@ class Groups:
         topic = self._published.get(group) or await self._open_topic(group)
         if topic.budget <= 0:
             await topic.wait_for_room(len(payload), priority)
-            topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
+            topic = self._published.get(group) or await self._open_topic(group)  # an idle topic may be evicted
         trace = runtime.tracing.headers() if runtime.tracing.is_on else None
         if options is None:
             number = topic.append(from_agent, payload, key, priority, trace, encoding)
@@ -274,7 +274,7 @@ class Groups:
         return receipt
 
     def _checked(self, group: str | None, payload: bytes) -> bytes:
-        """Raises ``UsageError``, ``MessageTooLarge``."""
+        """Validate a payload's type and size. Raises ``UsageError``, ``MessageTooLarge``."""
         max_bytes = self._runtime.max_message_bytes
         payload = checked_payload(payload, max(max_bytes, ATTACHMENT_BYTES))
         if group is None and len(payload) > ATTACHMENT_BYTES:
@@ -551,7 +551,7 @@ class Groups:
             elif agent_id in self._mailboxes:
                 topic = self._conflating_subscribers.join(agent_id, group, last)
                 other = topic_of(group)
-            else:  # closed a moment ago
+            else:  # the agent has just been closed
                 subscribed.set_result([])
                 return
             subscribed.set_result(self.subscriptions.subscribe(topic))
@@ -681,14 +681,17 @@ class Groups:
         self._away.pop(node_id, None)
 
     def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
-        """Among many, subscribe only to peers that publish; in a wide mesh only if an agent here is in a group."""
+        """Subscribe to a peer, or disconnect from it.
+
+        Beyond ``FEW_MEMBERS``, only peers that publish are needed; in a wide mesh, only if a local agent is in a group.
+        """
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
         is_needed = record.publishes or self._subscribes_early(record) or is_kept
         if (record.publishes and is_in_groups) if self._is_wide else is_needed:
             self._subscribe_at(record, address)
         else:
-            self.subscriptions.disconnect(record.node_id)  # from an earlier incarnation, perhaps
+            self.subscriptions.disconnect(record.node_id)  # a subscription to an earlier incarnation may remain
             if record.publishes:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
@@ -732,7 +735,8 @@ class Groups:
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-            for record, address in self._peers.values():  # all: a broadcast along the trees is not announced
+            # Subscribe to every peer, because one that broadcast along the trees has not announced that it publishes.
+            for record, address in self._peers.values():
                 if record.node_id not in self._away:
                     self._subscribe_at(record, address)
 
@@ -788,14 +792,14 @@ class Groups:
 
 # -- all topics, and their subscribers ---------------------------------------------------------------------------------
 
-MAX_TOPICS_FOR_PEERS: Final = 10_000  # peers choose how many they subscribe to
-SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
+MAX_TOPICS_FOR_PEERS: Final = 10_000  # limits the topics that peers can create by subscribing
+SPARE_TOPICS: Final = 5000  # at least this many topics are created between searches for unused ones
 MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
 MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
-MAX_GRANTED_NODES: Final = 10_000  # then the oldest is cut off, and subscribes again if it is still there
+MAX_GRANTED_NODES: Final = 10_000  # beyond this, the oldest node is disconnected, and subscribes again if alive
 LAG_CHECK_S: Final = 1.0
-NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
-POSITION: Final = TopicControlKind.POSITION  # looked up once
+NOTHING_PUBLISHED: Final = 1  # the constant position of a pattern's topic, on which nothing is published
+POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 FROM_SUBSCRIBERS: Final = (
     TopicControlKind.POSITION,
     TopicControlKind.REPAIR,
@@ -834,17 +838,17 @@ class Publisher:
         )
         self.observers = ObserverFeeds(runtime, links, unicast, away)
         self._topics: dict[bytes, PublishedTopic] = {}
-        self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
+        self.published: dict[str | None, PublishedTopic] = {}  # the topics that local agents have published to
         self._tidy_at = SPARE_TOPICS
         # When a forgotten group is published to again, its numbers continue: message ids contain them, and subscribers
         # may remember the old ones.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        self._other_past = PastTopic()  # where all other groups begin: above every number forgotten in ``_past``
+        self._other_past = PastTopic()  # other groups start here, above every number evicted from ``_past``
         self._patterns = PatternSubscribers()
         self._behind: dict[PublishedTopic, float] = {}  # see ``TopicParts``
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
-        self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
-        # By node: what the socket may be sending to it. An entry remains after the node has left a topic's subscribers.
+        self._forbidden: dict[str, dict[str, None]] = {}  # the groups and patterns that a policy has revoked, by node
+        # These are the groups that the socket may still be sending to each node, even after the node has unsubscribed.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._lag_check_at = 0.0
@@ -1007,7 +1011,7 @@ class Publisher:
         else:
             subscribed = self.topic(group)
             if group is not None and node_id in self._patterns.matching(group):
-                subscribed.enlist(node_id)  # it may have learned the name before this node forgot the topic
+                subscribed.enlist(node_id)  # the node may know the topic from before it was evicted here
             subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
             if topic == BROADCAST_TOPIC:
                 self.stop_expecting(node_id)
@@ -1020,7 +1024,7 @@ class Publisher:
             self.disconnect(next(iter(self._granted)))
 
     def _granted_too_much(self) -> list[str]:
-        """The nodes whose sockets may still get a forbidden group. They may have left it, so nothing is counted."""
+        """The nodes whose sockets may still get a forbidden group. No refusal is counted: they may have left it."""
         access = self._runtime.access
         if (policy := access.enforced) is None:
             return []
@@ -1052,7 +1056,7 @@ class Publisher:
             self.disconnect(node_id)
 
     def _end_forbidden(self) -> list[tuple[str, str]]:
-        """Returns the nodes, each with a group or a pattern that it has lost."""
+        """End the forbidden subscriptions, and return them as (node, group or pattern)."""
         ended: list[tuple[str, str]] = []
         for topic in self._topics.values():
             for node_id in list(topic.machine.subscribers):
@@ -1095,7 +1099,7 @@ class Publisher:
         return len(self._topics) < MAX_TOPICS_FOR_PEERS
 
     def refuse_subscription(self) -> None:
-        """Count a subscription to something that is no topic, or to one topic too many."""
+        """Count a subscription that is malformed, or exceeds a limit."""
         self._runtime.statistics.dropped_malformed += 1
 
     def forget_peer(self, node_id: str) -> None:
@@ -1191,7 +1195,8 @@ class Publisher:
                 self._declined[node_id] = None
                 self.stop_expecting(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
-                self._confirm_pattern(node_id, topic_of(pattern))  # it may have left the pattern too, or joined again
+                # The node may have left or rejoined the pattern too. Its reply to this confirmation shows which.
+                self._confirm_pattern(node_id, topic_of(pattern))
         else:
             topic.send_retained(node_id, control)
         topic.update_room()
@@ -1225,7 +1230,7 @@ class Publisher:
         return min(min(self._behind.values(), default=inf), self._lag_check_at if is_lagging else inf)
 
     def _check_lagging(self) -> None:
-        """End the problem of each subscriber that has caught up, or is gone."""
+        """End the incident of each lagging subscriber that has caught up, or is gone."""
         incidents = self._runtime.incidents
         kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:

@@ -30,7 +30,7 @@ from zmesh.registry.registry import Registry
 logger = logging.getLogger("zmesh.messages")
 
 
-MAX_UNHANDLED: Final = 4096  # messages to queues that are followed at once; beyond it publishers wait
+MAX_UNHANDLED: Final = 4096  # publishers wait while this many messages to queues are unhandled
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
 
@@ -57,13 +57,13 @@ class Queues:
         self._requests = requests
         self._append = append
         self._status = status
-        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # by number: those that a member has, or is getting
-        self._unasked: dict[Outbox, list[int]] = {}  # sent in this tick of the loop
+        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # the messages in flight, by outbox and record number
+        self._unasked: dict[Outbox, list[int]] = {}  # the records whose outcome has not been requested yet
         # The last route of this tick, and its group: consecutive messages share a record group.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
-        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers, for one of ``MAX_UNHANDLED`` slots
+        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers that wait because of ``MAX_UNHANDLED``
         status.listeners.append(self)
         runtime.on_close.append(self._close)
 
@@ -97,7 +97,7 @@ class Queues:
                 error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
                 queued.append(message)
                 self._lose(message, error)
-            else:  # its only member is the publisher
+            else:  # the queue's only member is the publisher
                 self._end(message)
         return queued
 
@@ -132,7 +132,7 @@ class Queues:
             has_to_wait = not has_room(outbox, destination.agent_id)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
-            self._ask_soon()  # first, so that the question leaves in the frame of the message
+            self._ask_soon()  # scheduled first, so that the outcome request shares the message's frame
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
             try:
@@ -218,7 +218,7 @@ class Queues:
             if outcome == HANDLED:
                 self._end(message)
             elif outcome in MOVED:
-                self._move_soon(message, failure_of(outbox, number, outcome, detail))
+                self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
             else:
                 self._end(message, failure_of(outbox, number, outcome, detail))
 
@@ -226,23 +226,23 @@ class Queues:
         """See ``OutcomeListener``."""
         self._unasked.pop(outbox, None)
         for message in self._sent.pop(outbox, {}).values():
-            self._move_soon(message, type(error)(*error.args))
+            self._redeliver_soon(message, type(error)(*error.args))
 
     def node_died(self, node_id: str) -> None:
         """Send to other members what a dead node may not have handled. If the node returns, it handles that as well."""
         for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
-    def _move_soon(self, message: QueuedMessage, error: NetworkError) -> None:
+    def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
         message.leave_member()
         if message.attempts < MAX_ATTEMPTS:
             message.attempts += 1
-            moving = self._runtime.tasks.spawn(self._move(message, error))
-            moving.add_done_callback(lambda task: self._end(message, error) if task.cancelled() else None)
+            redelivery = self._runtime.tasks.spawn(self._redeliver(message, error))
+            redelivery.add_done_callback(lambda task: self._end(message, error) if task.cancelled() else None)
         else:
             self._end(message, error)
 
-    async def _move(self, message: QueuedMessage, error: NetworkError) -> None:
+    async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
         """Send a message to another member, since the last one was lost, closed or full."""
         try:
             is_sent = not self._has_left and await self._send(message)
@@ -274,7 +274,7 @@ class Queues:
             message.notify_change()
 
     def _close(self) -> None:
-        """Follow no message any more, since the node leaves. None has failed for that: their members have them."""
+        """Stop tracking messages, because the node is leaving. They have not failed: their members have them."""
         sent = self._sent
         self._sent = {}
         self._unasked = {}
@@ -298,13 +298,13 @@ class QueuedMessage(Struct, eq=False):
     encoding: Encoding
     tried: tuple[Destination, ...] = ()
     attempts: int = 1
-    destination: Destination | None = None  # None while it looks for a member
+    destination: Destination | None = None  # None while no member is assigned
     outbox: Outbox | None = None
     number: int = 0
     is_over: bool = False
     is_abandoned: bool = False  # its publisher has left without hearing whether it was handled
-    error: NetworkError | None = None  # with which it has ended
-    changed: asyncio.Event | None = None  # for those who wait: set when another member gets it, or it has ended
+    error: NetworkError | None = None  # set if the message has failed
+    changed: asyncio.Event | None = None  # wakes waiters when the message is redelivered or finished
 
     def leave_member(self) -> None:
         if self.destination is not None:

@@ -14,10 +14,10 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # before the publisher stops waiting for the whole node
+HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # expires before the publisher stops waiting for the whole node
 BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
 CHECK_INTERVAL_S: Final = 0.25
-MAX_GAPS: Final = 1000  # of one agent, each of one publisher and group; further ones are reported at once
+MAX_GAPS: Final = 1000  # limits an agent's open gaps (one per publisher and group); more are reported at once
 
 
 class GroupSource(Protocol):
@@ -27,11 +27,11 @@ class GroupSource(Protocol):
         """Take ``size`` bytes of credit back."""
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether it has waited for ``wait_s``, and this claim is a cause."""
+        """Whether this source has been stalled for ``wait_s``, and ``credit`` is one of the causes."""
 
     @property
     def serves_other_nodes(self) -> bool:
-        """Whether other nodes get nothing while it waits."""
+        """Whether stalling this source also stalls other nodes."""
 
 
 class ConsumerCredit(Struct, eq=False):
@@ -41,7 +41,7 @@ class ConsumerCredit(Struct, eq=False):
     source: GroupSource | None  # None for a slow consumer, whose messages hold no credit
     topic: bytes
     size: int = 0
-    since: float = 0.0  # from when it has not been empty
+    since: float = 0.0  # when ``size`` last rose above zero
 
     def release(self, size: int) -> None:
         consumer = self.consumer
@@ -63,11 +63,11 @@ class Consumer:
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         self.held_bytes = 0
-        self.released_bytes = self.checked_bytes = 0  # in total: now, and at the last check
+        self.released_bytes = self.checked_bytes = 0  # the total released so far, and at the last check
         self.progress_at = 0.0
-        self.lagged_bytes = 0  # of a slow consumer: what it held when it became one
-        self.urgent_bytes = 0  # of a slow consumer: urgent messages that it was given beyond its room
-        self.gaps: dict[Origin, tuple[int, int]] = {}  # what it misses now: the first number, and how many
+        self.lagged_bytes = 0  # ``held_bytes`` when the agent became a slow consumer; 0 if it is not one
+        self.urgent_bytes = 0  # the urgent bytes that a slow consumer has received beyond its limit
+        self.gaps: dict[Origin, tuple[int, int]] = {}  # the first number and the count of unreported missed messages
 
 
 class SlowConsumers:
@@ -206,7 +206,8 @@ class SlowConsumers:
             source.release(credit.size)
 
     def _check_slow_consumer(self, consumer: Consumer) -> None:
-        """End its gaps when half of its room is free, and wait for it again when it has nearly caught up."""
+        """Report the agent's gaps once half of its buffer is free, and resume backpressure once it nearly catches up.
+        """
         if consumer.held_bytes > self._room_bytes // 2:
             return
         gaps = consumer.gaps

@@ -70,11 +70,11 @@ logger = logging.getLogger("zmesh.publish")
 
 # -- all subscriptions of this node ------------------------------------------------------------------------------------
 
-COPIED_BYTES: Final = 2048  # of a frame: to copy fewer is faster than to make a view of them
+COPIED_BYTES: Final = 2048  # below this size, copying a frame is faster than creating a memoryview
 REPORT_DELAY_S: Final = 0.002
-POSITION: Final = TopicControlKind.POSITION  # looked up once
+POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
-CROWDED_FEEDS: Final = 12_000  # a peer with more feeds has forgotten some itself: it publishes to fewer groups at once
+CROWDED_FEEDS: Final = 12_000  # idle feeds are evicted from here on, since a peer publishes to fewer groups at once
 # A feed without a message for so long may be evicted: no control message about it is in flight.
 IDLE_FEED_S: Final = 2.0
 
@@ -83,7 +83,7 @@ class Subscriptions:
     """This node's subscriptions to all peers.
 
     There is one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed's
-    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out its
+    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out peer_topic
     effects: it delivers frames through ``LocalMembers``, reports positions and requests repairs. An agent that joins
     late and wants earlier messages first gets them by a ``RetainedReplay``.
     """
@@ -106,7 +106,7 @@ class Subscriptions:
         self._conflating_subscribers = conflating_subscribers
         self._observers = observers
         self._tree_position = tree_position
-        self._hears_broadcasts = True  # by subscription; False if they come along trees
+        self._hears_broadcasts = True  # False while broadcasts arrive along trees instead of subscriptions
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
@@ -258,7 +258,7 @@ class Subscriptions:
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
-        """Unsubscribe from broadcasts. Returns for each peer its incarnation and the number expected next."""
+        """Unsubscribe from broadcasts. Returns for each peer peer_topic incarnation and the number expected next."""
         self._hears_broadcasts = False
         feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
         for peer in self.peers.values():
@@ -308,8 +308,8 @@ class Subscriptions:
         Returns the peers that must learn of it, without those that are away.
         """
         for peer in self.peers.values():
-            its = peer.topic_for(topic)
-            candidates = list(peer.feeds) if its[0] == PATTERN else [its]
+            peer_topic = peer.topic_for(topic)
+            candidates = list(peer.feeds) if peer_topic[0] == PATTERN else [peer_topic]
             for other in candidates:
                 if not self._is_received(peer, other):
                     self._unsubscribe(peer, other)
@@ -334,7 +334,7 @@ class Subscriptions:
     # -- frames and control messages -----------------------------------------------------------------------------------
 
     def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
-        """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
+        """Process a frame from a peer's publish socket, or from peer_topic link. ``body`` is the payload of a large one."""
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
@@ -433,7 +433,8 @@ class Subscriptions:
             if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
                 self._conflating_subscribers.ask_retained(node_id, control.topic)
             peer.confirmed(feed)
-            feed.was_forbidden &= control.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
+            # The flag stays set until the gap from the forbidden period has been handled.
+            feed.was_forbidden &= control.position > (feed.subscriber.expected or 0)
             self.replays.begin(feed)
             if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
                 self.decline_broadcasts(node_id, control.incarnation)
@@ -568,11 +569,11 @@ class Subscriptions:
 
 # -- one peer ----------------------------------------------------------------------------------------------------------
 #
-# A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
+# A node subscribes to a peer's groups first, and to peer_topic broadcasts once the peer has confirmed the groups. Before peer_topic
 # first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
 
-ASK_AGAIN: Final = Backoff(0.2, 2.0)  # without an answer to a subscription
-GROUPS_FIRST_S: Final = 1.0  # a peer that has not confirmed the groups by then may be unable to: it has too many topics
+ASK_AGAIN: Final = Backoff(0.2, 2.0)  # for repeating an unconfirmed subscription
+GROUPS_FIRST_S: Final = 1.0  # limits the wait for confirmations, which a peer with too many topics never sends
 
 
 class _Unanswered(Struct):
@@ -611,8 +612,8 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
-        self.idle: dict[bytes, int | None] = {}  # feeds without new messages, with the numbers that they expected,
-        self.idle_until = 0.0  # and when to check them again
+        self.idle: dict[bytes, int | None] = {}  # the position of each idle feed at the last check
+        self.idle_until = 0.0  # the earliest time of the next check
         self._asked: dict[bytes, None] = {}  # topics that were subscribed to at this address
         self._unanswered: dict[bytes, _Unanswered] = {}
         self._runtime = runtime
@@ -697,7 +698,7 @@ class PeerSubscription:
         self.ask_for_broadcasts()
 
     def tick(self, now: float) -> float:
-        """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
+        """Look for the peer's address; repeat subscriptions that it has not confirmed, as peer_topic answer may be lost."""
         if self.is_away:
             return inf
         if self._subscription is None and self.address is not None:
@@ -718,7 +719,7 @@ class PeerSubscription:
         return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
-        """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
+        """Whether the peer would refuse the subscription, and write each attempt into peer_topic audit log."""
         group = group_of(topic)
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
@@ -761,7 +762,7 @@ class PeerSubscription:
 class TopicFeed:
     """One topic, as one incarnation of a peer publishes it.
 
-    The feed is also the credit window of its messages. While handlers hold too many bytes, it reports no position,
+    The feed is also the credit window of peer_topic messages. While handlers hold too many bytes, it reports no position,
     which makes the publisher wait.
     """
 
@@ -794,7 +795,7 @@ class TopicFeed:
         clock: Callable[[], float],
         supports_conflation: bool,
     ) -> None:
-        # Its publisher conflates, and sends the latest messages over the link
+        # If this is true, the publisher conflates, and sends the latest messages over the link.
         self.supports_conflation = supports_conflation
         self.is_subscribed = True
         self.node_id = node_id
@@ -802,10 +803,10 @@ class TopicFeed:
         self.topic = topic
         self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
         self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
-        self.replays: dict[int, RetainedReplay] = {}  # by agent: those that get retained messages first
+        self.replays: dict[int, RetainedReplay] = {}  # the replays of retained messages in progress, by agent
         self.is_confirmed = False  # the publisher has answered the subscription
         self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
-        self.was_forbidden = False  # by a policy, and what was published meanwhile is still missing
+        self.was_forbidden = False  # a policy forbade the group, and the messages of that period are still missing
         self._report_later = report_later
         self._clock = clock
         self._full_since = inf
@@ -825,14 +826,14 @@ class TopicFeed:
         self.is_subscribed = False
 
     def hold(self, size: int, agents: int) -> None:
-        """Count ``size`` bytes that handlers or queues have not finished with. So many ``agents`` get each message."""
+        """Count ``size`` bytes that handlers or queues still hold. ``agents`` is the number of local receivers."""
         self.subscriber.handlers = agents or 1
         self.subscriber.held_bytes += size
         if self._full_since == inf and self.subscriber.is_full:
             self._full_since = self._clock()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the publisher has been made to wait, and this claim is old, and at least half as large as most."""
+        """Whether the publisher has waited for ``wait_s``, and ``credit`` is old and at least half the average size."""
         is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
         return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
 
@@ -866,7 +867,7 @@ class RetainedReplays:
         self._advance(replay, self._runtime.clock())
 
     def begin(self, feed: TopicFeed) -> None:
-        """Start the replays of a feed that is confirmed, so that the number of its first live message is known."""
+        """Start the replays of a feed that is confirmed, so that the number of peer_topic first live message is known."""
         for replay in list(feed.replays.values()):
             replay.begin()
             self._advance(replay, self._runtime.clock())
@@ -906,7 +907,7 @@ class RetainedReplays:
         if replay.machine.is_done:
             if replay.machine.has_failed:
                 logger.warning(
-                    "node %s did not report its retained messages for %r", replay.feed.node_id, replay.feed.topic
+                    "node %s did not report peer_topic retained messages for %r", replay.feed.node_id, replay.feed.topic
                 )
             self._finish(replay)
 
@@ -979,7 +980,7 @@ class RetainedReplay:
             mailbox = self._mailboxes.get(self.agent_id)
             if mailbox is not None:
                 batch = retained_batch(wanted, self._origin, self)
-                held = mailbox.deliver(batch)  # which may release others
+                held = mailbox.deliver(batch)  # this may change ``held_bytes``, so add afterwards
                 self.machine.held_bytes += held * batch.credit_bytes
 
     def release(self, size: int) -> None:

@@ -88,15 +88,15 @@ from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")
 
-MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
-# With frames of so many topics in one tick, a packet for each costs more than copying them into one.
+MAX_PATTERNS_PER_NODE: Final = 1_000  # limits the cost of matching each new group against a peer's patterns
+# From this many topics per tick, batching their frames is cheaper than sending a packet for each.
 MANY_TOPICS: Final = 8
-# After a frame that so many messages have filled, the next may be larger: each frame wakes every subscriber, whose
-# caches are cold. Eight frames fill the usual window, and the large slots of the shared memory.
+# After a full frame of this many messages, the next frame may be larger, because each frame wakes every subscriber with
+# cold CPU caches. Eight such frames fill the default window, and the large shared memory slots.
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
-URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve of urgent ones, so that they are few
+URGENT_FRAME_BYTES: Final = 1024  # each urgent frame uses at least this much of the reserve, to limit their number
 
 
 class FlushBatch:
@@ -109,7 +109,7 @@ class FlushBatch:
         self.now = runtime.clock()
         self.timestamp = runtime.wall_ms()
         self.frames: dict[str, list[bytes]] = {}  # by node
-        self.room_bytes = MAX_NUMBER  # on the slowest of their links
+        self.room_bytes = MAX_NUMBER  # the room left on the most congested link
 
     def open(self, node_id: str) -> bool:
         """Begin to gather for a node. Returns False if it is not connected, or its link is congested."""
@@ -224,13 +224,14 @@ class PublishedTopic(SendQueue):
         self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
-        self._record_groups: list[TopicRecordGroup] = []  # of the next frame
-        self._priority = NORMAL  # of its messages
-        self._options: BroadcastOptions | None = None  # of its only message
-        self._trace: TraceHeaders | None = None  # of its last record group
-        self._encoding = BYTES  # of its last record group
+        # The next five fields describe the frame that is being built.
+        self._record_groups: list[TopicRecordGroup] = []
+        self._priority = NORMAL
+        self._options: BroadcastOptions | None = None  # set only for a frame with a single message
+        self._trace: TraceHeaders | None = None  # applies to the last record group, like the encoding
+        self._encoding = BYTES
         self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
-        self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
+        self._overdrawn_bytes = 0  # the bytes of urgent frames that were sent since the credit ran out
         self._next = past.next_record  # the number of the next message
         self._undelivered: list[PublishedMessages] = []  # sent, and not handed to this node's own agents yet
         self._held_here_bytes = 0
@@ -427,7 +428,8 @@ class PublishedTopic(SendQueue):
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
         if (frame := self._send()) is not None:
-            self._keep_here(frame)  # even without agents here: then a publisher lets the loop run after each window
+            # Do this even without local members, so that a publisher yields to the loop after each window.
+            self._keep_here(frame)
 
     def _keep_here(self, frame: PublishedMessages) -> None:
         self._undelivered.append(frame)
@@ -662,7 +664,7 @@ class PublishedTopic(SendQueue):
         return self.machine.has_subscribers
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether agents here hold all credit, and this one has finished nothing for ``wait_s``."""
+        """Whether local agents hold all credit, and the agent of ``credit`` has finished nothing for ``wait_s``."""
         return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
@@ -675,7 +677,7 @@ class PublishedTopic(SendQueue):
 
     @property
     def _credit(self) -> int:
-        """Below zero only by urgent frames: a large message must not use up their reserve."""
+        """The bytes that may be sent. Only urgent frames make this negative, so large messages spare their reserve."""
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
         if room <= 0 or room_here <= 0:
@@ -751,7 +753,7 @@ class BroadcastTopic(PublishedTopic):
         return min(self.machine.acked, self._trees.delivered)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """To a node that got broadcasts along trees so far, send again the frames that are held for the trees."""
+        """Repair from the frames that the trees hold, if possible, for a node that has just left the trees."""
         effects = super().repair(now, node_id, position)
         held = self._trees.held_from(position)
         return effects if held is None else (SendRepair(node_id, tuple(held)),)

@@ -19,7 +19,7 @@ from zmesh.functions.values.recording.set_order import record_set_orders, restor
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
-JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``FilledDefaults``
+JOB_DEFAULTS: Final = "defaults"  # the key of the ``FilledDefaults``, under the job's data prefix
 SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
 
 
@@ -27,19 +27,19 @@ class FilledDefaults(msgspec.Struct, array_like=True):
     """What decoding has added to the arguments that the caller sent."""
 
     omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
-    whole: bytes = b""  # all arguments, if any other has got more than was sent
-    completed: list[str] = []  # the names of those
+    whole: bytes = b""  # all arguments, if some of them cannot be restored from the payload and ``omitted``
+    completed: list[str] = []  # the names of the arguments to take from ``whole``
     set_orders: bytes = b""
 
 
 class Arguments(NamedTuple):
     values: dict[str, Any]
-    completion: bytes | None = None  # to store under ``JOB_DEFAULTS``, if that has to change
-    is_volatile: bool = False  # decoding them again gives other values, so the function must wait for that write
+    completion: bytes | None = None  # the new value of ``JOB_DEFAULTS``, or None if it is unchanged
+    is_volatile: bool = False  # the defaults differ each time, so they must be stored before the function starts
 
 
 def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:
-    """``stored`` is the value of ``JOB_DEFAULTS``. Raises ``InvalidArguments``."""
+    """Decode the arguments with the defaults in ``stored`` (``JOB_DEFAULTS``). Raises ``InvalidArguments``."""
     known = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
     values = _decode(signature, payload, known)
     if known.set_orders:
@@ -58,14 +58,14 @@ def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) ->
 
 
 def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) -> dict[str, Any]:
-    """An argument is decoded from what was sent wherever that is the same, which keeps what pydantic calls unset."""
+    """Decode the payload, and apply only the stored values that differ, so that pydantic's unset fields stay unset."""
     values = signature.read_arguments(payload)
     earlier = {}
     if completion.whole:
         whole = signature.restore_arguments(completion.whole)
         earlier = {name: whole[name] for name in completion.completed if name in whole}
     for name, data in completion.omitted.items():
-        with suppress(Mismatch):  # it is of an enum that no longer exists
+        with suppress(Mismatch):  # the value may belong to an enum that no longer exists
             earlier[name] = reader_of(Any).restore(data)
     for name, value in earlier.items():
         if name in values and _packed(value) != _packed(values[name]):
@@ -85,13 +85,13 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
                 completed.append(name)
         elif (data := _untyped(value)) is not None:
             completion.omitted[name] = data
-        elif _packed(value) is not None:  # else it is no data, but something like a client
+        elif _packed(value) is not None:  # skips defaults that cannot be serialized, such as a client
             completed.append(name)
     if completed:
         # Only the completed arguments are taken from ``whole``, so a large document need not be stored again.
         stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
         with suppress(Mismatch, InvalidArguments, TypeError):
-            # It leaves out a parameter that holds its own default object.
+            # The copies are needed because ``record_arguments`` omits a parameter that holds its own default object.
             whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
             signature.restore_arguments(whole)
             completion.whole = whole
@@ -104,7 +104,7 @@ def _is_large_scalar(value: Any) -> bool:
 
 
 def _untyped(value: object) -> bytes | None:
-    """A form from which a value is restored without its annotation; None if it has none, as a dataclass."""
+    """Encode a value for decoding without its annotation. Returns None if that is impossible, as for a dataclass."""
     reader = reader_of(Any)
     with suppress(Mismatch, ValueError):  # arrays cannot be compared
         data = reader.record(value)

@@ -22,7 +22,7 @@ from zmesh.functions.server import FunctionServer
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.messaging.rpc.slots import Slots
 
-STEP_GRACE_S: Final = 3.0  # for running steps to be recorded, when their job has raised or is blocked
+STEP_GRACE_S: Final = 3.0  # how long running steps may take to finish after their job has raised or is blocked
 
 
 class WorkerContext(NamedTuple):
@@ -33,13 +33,13 @@ class WorkerContext(NamedTuple):
     slots: Slots  # the function's concurrency limit
     tasks: Tasks
     stalled_writes: StalledWrites
-    max_crashes: int  # of a job's node, after which the job fails
-    grace_s: float  # for the cleanup of a cancelled job
+    max_crashes: int  # a job fails after its node has crashed this often
+    grace_s: float  # the time limit for the cleanup of a cancelled job
     settings: JobSettings = JobSettings()
 
 
 class AttemptContext:
-    """The parts of one attempt, and what its status says about its waits."""
+    """The components of one attempt. It also keeps the job's status up to date about what the job is waiting for."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class AttemptContext:
         self.may_diverge = record.is_unblocked
         # Only tests restart a job on purpose.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
-        self.busy_replays = 0  # scopes whose replay is advancing
+        self.busy_replays = 0  # the number of scopes whose replay is advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time
         self.answer_wakeup = asyncio.Event()  # an answer may have arrived
         self._wakeups_ms: dict[int, int] = {}  # how many open sleeps end at each time
@@ -99,7 +99,7 @@ class AttemptContext:
             self.journal.flush_soon()
 
     def set_obstacle(self, owner: object, reason: str) -> None:
-        """Have the status say for what an operation waits, until ``clear_obstacle``."""
+        """Show in the job's status what an operation is waiting for, until ``clear_obstacle`` is called."""
         self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
         self.journal.flush_soon(0.0)
 

@@ -53,11 +53,11 @@ class Claim:
         on_cancel: Callable[[], None],
     ) -> None:
         self.job_id = job_id
-        self.record = record  # as it is now
-        self.revision = revision  # of the fence
+        self.record = record  # may have changes that are not stored yet
+        self.revision = revision  # the revision of the open key, which fences all writes
         self.is_settled = False  # the claim has ended in the store
         self.is_cancelled = False
-        self.store_error: NetworkError | None = None  # such as a refusal: it stops the worker, and not only the job
+        self.store_error: NetworkError | None = None  # an error, such as a refusal, that stops the whole worker
         self._store = store
         self._writer = ChunkWriter(store.strong, wrap_reference)
         self._stalled_writes = stalled_writes
@@ -65,9 +65,9 @@ class Claim:
         self._on_cancel: Callable[[], None] | None = on_cancel
         self._open_key = store.keys.open + job_id
         self._status_key = store.keys.status + job_id
-        self._stored_record = record  # as the store has it
+        self._stored_record = record
         self._stored_revision = revision
-        self._disk_obstacle = ""  # why the current write does not fit
+        self._disk_obstacle = ""  # the reason while the current write is waiting for disk space
 
     def update(self, **fields: Any) -> None:
         """Change the record. The next write stores it."""
@@ -120,14 +120,14 @@ class Claim:
                 raise asyncio.CancelledError
             status = self._status()
             is_status_stored = self.is_status_stored
-            is_hiding = status.format != self._stored_record.format and not is_status_stored
+            changes_format = status.format != self._stored_record.format and not is_status_stored
             conditions = [unchanged(self._open_key, self.revision)]
             operations = list(writes)
             if not is_status_stored:
                 changed = replace(status, changed_ms=self._store.runtime.wall_ms())
                 conditions.append(unchanged(self._status_key, self._stored_revision))
                 operations.append(Put(self._status_key, write_record(changed)))
-                if is_hiding:
+                if changes_format:
                     operations.append(Put(self._open_key, write_open_record(changed)))
             txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key), Get(self._status_key)))
             done = await self.stop_on_error(self._transact(txn))
@@ -135,7 +135,7 @@ class Claim:
                 if not is_status_stored:
                     self._stored_record = status
                     self._stored_revision = done.revision
-                if is_hiding:
+                if changes_format:
                     self.revision = max(self.revision, done.revision)
                 return True
             stored = item_at(done, 1)
@@ -170,11 +170,11 @@ class Claim:
     # -- ending the claim ----------------------------------------------------------------------------------------------
 
     async def settle(self, *writes: Operation) -> TxnDone | None:
-        """Make writes that end the claim. Returns None if it has ended otherwise, or the job was cancelled."""
+        """End the claim with these writes. Returns None if the claim had already ended, or the job was cancelled."""
         return await self._settle(writes, Delete(self._open_key))
 
     async def requeue(self, record: JobRecord, *writes: Operation) -> None:
-        """Leave the job to the next attempt. Of a cancelled job, nothing is left to do."""
+        """Release the job for its next attempt. A cancelled job is closed instead."""
         await self.settle(*self._open_writes(record), *writes)
 
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
@@ -207,7 +207,7 @@ class Claim:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     def _move_fence(self, failed: TxnDone) -> bool:
-        """Follow the open key that a failed transaction has read. Returns False if the claim has ended."""
+        """Update the fence from the open key that a failed transaction has read. False if the claim has ended."""
         entry = item_at(failed, 0)
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):

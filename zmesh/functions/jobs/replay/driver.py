@@ -34,12 +34,12 @@ from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
-PATIENCE_S: Final = 3.0  # how much longer than the first time the code may take to get to its next operation
-IDLE_CHECK_S: Final = 0.05  # between two checks whether all tasks are idle
-MAX_GAP_S: Final = 300.0  # the most that counts of that first time
-TIMER_SLACK_US: Final = 100_000  # by which a timer may seem to be due after something that it has caused
-MAX_TIMERS: Final = 1000  # that a replay fires between two events, for a loop that polls
-EVENTS_PER_PAUSE: Final = 200  # a long replay pauses after so many, as the simulator takes it for a busy loop otherwise
+PATIENCE_S: Final = 3.0  # how much longer than in the recorded run the code may take to reach its next operation
+IDLE_CHECK_S: Final = 0.05  # the interval at which the driver checks whether all tasks are idle
+MAX_GAP_S: Final = 300.0  # caps the recorded time between two events, for which a replay waits
+TIMER_SLACK_US: Final = 100_000  # tolerates a timer that seems to be due after an event that it has caused
+MAX_TIMERS: Final = 1000  # limits the timers that a replay fires between two events, in case the code polls
+EVENTS_PER_PAUSE: Final = 200  # a long replay pauses this often, or the simulator would report a busy loop
 
 
 class Driver:
@@ -58,7 +58,7 @@ class Driver:
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
         self.open: dict[object, None] = {}  # all operations and other waits of the scope
-        self.running = 0  # of those operations
+        self.running = 0  # the number of operations that are executing
         self.finished: deque[JobOperation] = deque()
         self._attempt = attempt
         self._journal = attempt.journal
@@ -71,15 +71,16 @@ class Driver:
 
         self._begun: set[Try] = set()  # the recorded operations that the code has begun
         self._matched: dict[str, JobOperation] = {}  # by the key of their entries
-        self._unordered: list[tuple[Position, int, JobOperation]] = []  # a heap of the matched that have no event
+        # This heap has the matched operations whose entries have no place in the replay order.
+        self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        self._unnamed: dict[JobOperation, None] = {}  # the held ones that may be recorded with another origin
+        self._unnamed: dict[JobOperation, None] = {}  # held operations that may be recorded under another origin
         self._numbers = count()
 
         self._task: asyncio.Task[None] | None = None
         self._activity = asyncio.Event()  # something has begun, finished or was abandoned
         self._is_settled = False  # the code has had its time to react
-        self._deadline: float | None = None  # of the first wait for the current event
+        self._deadline: float | None = None  # set when the driver first waits for the current event
         self._departure = NEVER  # the first event that the code has not followed
 
         if self._history.events:
@@ -90,10 +91,10 @@ class Driver:
         elif recorder.has_entries:
             self.end_replay()
 
-    # -- what the scope tells it ---------------------------------------------------------------------------------------
+    # -- called by the scope -------------------------------------------------------------------------------------------
 
     def unreplayed(self) -> list[Entry]:
-        """What was recorded in this scope, and the code has not asked for."""
+        """The recorded entries of this scope that the code has not requested yet."""
         return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
 
     def match(self, operation: JobOperation, entry: Entry) -> None:
@@ -189,7 +190,7 @@ class Driver:
             self._slot.release()
 
     async def _advance(self) -> bool:
-        """Do the next thing. Returns False if there is none."""
+        """Take the next step of the replay or of delivery. Returns False if there is nothing to do."""
         events = self._history.events
         if self._unordered and not (events and events[0].position < self._unordered[0][0]):
             await self._deliver_unordered()
@@ -215,14 +216,14 @@ class Driver:
         return True
 
     async def _settle(self) -> None:
-        """Let the code react to what it has got. asyncio cannot tell when it has, so this counts iterations."""
+        """Let the code react to the delivered outcomes. asyncio has no idle event, so this counts loop iterations."""
         if not self._is_settled:
             self._is_settled = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """The outcome of the only open operation cannot overtake anything."""
+        """Let the code react, unless only one operation is open, whose outcome cannot overtake another."""
         if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
@@ -399,7 +400,8 @@ class Driver:
         if not self._matched:
             await self._depart()
             return False
-        self._unorder(event.entry)  # the code has removed or moved it, and waits for something that came later
+        # The code has removed or moved this operation, and is waiting for a later one.
+        self._unorder(event.entry)
         return True
 
     def _expected_s(self, time_us: int) -> float:
@@ -453,7 +455,7 @@ class Driver:
                 self._activity.set()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
-        """A sleep that has ended stays so if the code now gives it another duration."""
+        """Match a completed sleep with a held sleep, so that changing its duration does not repeat it."""
         if (
             entry.step.kind != OperationKind.SLEEP
             or entry.outcome is not EntryOutcome.RESULT
@@ -475,7 +477,7 @@ class Driver:
                 self._queue_unordered(operation, entry)
 
     def end_replay(self) -> None:
-        """Continue after the last entry. Those that were not delivered remain, without their order."""
+        """Continue after the last entry. Undelivered entries stay available, but lose their order."""
         history = self._history
         if history.events or not self._clock.is_replaying:
             self._clock.restart_at(history.end[1])
@@ -486,9 +488,9 @@ class Driver:
         self._recorder.turn = max(self._recorder.turn, history.end[0])
 
     async def _depart(self) -> None:
-        """The code waits for nothing that the history could give it."""
+        """Handle code that has left its history: run the held operations if that is safe, or block the job."""
         self.end_replay()
-        for operation in self._matched.values():  # they were abandoned before, and now they are not
+        for operation in self._matched.values():  # the recorded run abandoned these, but this run awaits them
             if operation.entry is not None:
                 self.consume(operation.entry)
             self.hold(operation)
@@ -540,7 +542,7 @@ class Driver:
         return False
 
     def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """None while one is missing that the code may still ask for."""
+        """Find the pending wakeups of a recorded group. Returns None while the code may still create a missing one."""
         found: dict[Wakeup, None] = {}
         for source, delay_us in group.together:
             pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
@@ -557,7 +559,7 @@ class Driver:
         return list(found)
 
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """The next of the wakeups that were only counted, which it takes off their count."""
+        """Take the next wakeup of a group that has recorded only counts, and decrement its count."""
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
         if wakeup is None:
@@ -574,7 +576,7 @@ class Driver:
     # -- naming operations that have another origin than before --------------------------------------------------------
 
     async def _name_remaining(self) -> None:
-        """The replay has no events left. What is not one of the unordered entries is new."""
+        """After the last event, match the unnamed operations with unordered entries, and start the rest as new."""
         self._is_settled = False
         await self._settle()
         has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
@@ -585,7 +587,7 @@ class Driver:
         await self._settle()
 
     def _name_recorded(self, entry: Entry | None) -> bool:
-        """Give the name of an entry, or else of any, to the operation that stands for it. False if there is none."""
+        """Give the name of ``entry`` (if None, of any entry) to the matching operation. False if none matches."""
         for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
             if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
                 continue
@@ -597,20 +599,24 @@ class Driver:
                 changed = []  # after a retry, the tasks of a pool take other items
             for name, recorded in unclaimed.items():
                 if entry is None or name.text == entry.name:
-                    origin = self._stand_in(recorded, list(reversed(waiting)), changed)
+                    origin = self._matching_origin(recorded, list(reversed(waiting)), changed)
                     if origin is not None:
                         waiting[origin].name = namesakes.claim(name, origin)
                         self._release([waiting[origin]])
                         return True
         return False
 
-    def _stand_in(
+    def _matching_origin(
         self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
     ) -> CallOrigin | None:
-        """Equal arguments count most, since tasks may trade their work. ``changed`` have those of no entry."""
+        """Choose the waiting call that corresponds to a recorded call.
+
+        Equal arguments count most, because tasks may swap work. ``changed`` are the calls whose arguments match no
+        entry.
+        """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]
-        if owner is not None and not owner.is_idle and not own:  # it may still ask
+        if owner is not None and not owner.is_idle and not own:  # the original task may still make the call
             return None
         same_arguments = [origin for origin in origins if origin.arguments == recorded.arguments]
         has_owner = bool(recorded.task) and (owner is not None or recorded.task in self._tasks.ended)
@@ -655,7 +661,7 @@ class Driver:
 
 
 def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
-    """Why a job is blocked."""
+    """The message that explains how the code has diverged from its history."""
     namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from zmesh.functions.values.recording.snapshots import Snapshots
 
 MAX_TEXT_CHARS: Final = 4096
-MAX_VALUE_BYTES: Final = 16 * 1024  # of one argument or attribute
-MAX_ERROR_BYTES: Final = 256 * 1024  # of an error with all its parts
-MAX_DEPTH: Final = 4  # of causes, groups, and attributes that are exceptions
-MAX_ARGS: Final = 64  # an error with more has only its text
-MAX_PRINTED_MEMBERS: Final = 15  # of a group, in a traceback of Python
-MAX_NAMES: Final = 256  # of the attributes of a value that cannot be recorded
+MAX_VALUE_BYTES: Final = 16 * 1024  # limits one argument or attribute
+MAX_ERROR_BYTES: Final = 256 * 1024  # limits an exception with all its parts
+MAX_DEPTH: Final = 4  # limits the nesting of causes, groups, and attributes that are exceptions
+MAX_ARGS: Final = 64  # an exception with more arguments is recorded with its message instead
+MAX_PRINTED_MEMBERS: Final = 15  # a Python traceback shows this many members of an exception group
+MAX_NAMES: Final = 256  # limits the attribute names that are kept for a value that cannot be recorded
 
 # The special methods that reveal something about a value. Python looks them up on the class.
 _OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
@@ -47,22 +47,21 @@ class RecordedPart(msgspec.Struct, array_like=True):
     """An argument or an attribute of an exception."""
 
     snapshot: bytes | None = None
-    error: RecordedError | None = None  # if it is an exception itself
-    texts: tuple[str, str] | None = None  # its ``str`` and ``repr``, if it is neither
-    names: list[str] | None = None  # of all its attributes, if it is neither and they are known
+    error: RecordedError | None = None  # set if the value is itself an exception
+    texts: tuple[str, str] | None = None  # ``str`` and ``repr`` of a value that cannot be recorded
+    names: list[str] | None = None  # the attribute names of such a value, if all are known
 
 
 class RecordedError(msgspec.Struct, array_like=True):
-    classes: list[ClassName]  # from its own class up
+    classes: list[ClassName]  # in method resolution order
     text: str
     args: list[RecordedPart] = []
     attributes: dict[str, RecordedPart] = {}
-    members: list[RecordedError] = []  # of an ``ExceptionGroup``
+    members: list[RecordedError] = []  # the exceptions in an ``ExceptionGroup``
     cause: RecordedError | None = None
-    problems: list[
-        tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]
-    ] = []  # of a ``ValidationError``
-    frames: list[SourceLine] = []  # of its traceback
+    # These are the errors of a pydantic ``ValidationError``: type, message, location, input and context.
+    problems: list[tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]] = []
+    frames: list[SourceLine] = []  # the traceback
 
 
 class UnrecordedValue(TypeError):
@@ -79,7 +78,7 @@ class Placeholder:
         self._on_use = on_use
 
     def __getattribute__(self, name: str) -> NoReturn:
-        """``isinstance`` gets here too. So does a traceback, if its exception delegates to this value."""
+        """Treat access as use, also by ``isinstance``. Missing attributes are exempt, since tracebacks probe them."""
         names = _part_of(self).names
         if name.startswith("__"):
             is_missing = name not in ("__class__", "__dict__")
@@ -118,11 +117,11 @@ def record_error(error: BaseException) -> bytes:
         data = msgspec.msgpack.encode(recorded)
     _add_frames(recorded, error)
     with_frames = msgspec.msgpack.encode(recorded)
-    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data  # a replay does not depend on them
+    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data  # a replay does not need the frames
 
 
 def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
-    """``function`` is that of the step. ``on_missing`` is told which placeholder the job uses, if it does.
+    """Rebuild the exception of the step ``function``. ``on_missing`` is called if the job uses a ``Placeholder``.
 
     Raises ``TypeError`` if the exception cannot have its class.
     """
@@ -164,7 +163,7 @@ def _add_frames(recorded: RecordedError, error: BaseException) -> None:
 
 
 def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Its attributes and notes. Also those of a class that is defined in a function, since a replay may lack it."""
+    """Yield the exception's attributes and notes, and the attributes of local classes, which a replay may not find."""
     for kind in type(error).__mro__:
         for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
             with suppress(Exception):  # a property may raise anything
@@ -184,7 +183,7 @@ def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
         snapshot = _snapshots(hint).write(value)
         if len(snapshot) <= MAX_VALUE_BYTES:
             return RecordedPart(snapshot)
-    with suppress(Exception):  # its own methods may raise anything
+    with suppress(Exception):  # the value's methods may raise anything
         texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])
         names = [encodable(name) for name in dir(value) if not name.startswith("__")]
         is_complete = len(names) <= MAX_NAMES and not hasattr(type(value), "__getattr__")
@@ -198,7 +197,7 @@ def _part_of(placeholder: Placeholder) -> RecordedPart:
 
 
 def _snapshots(hint: Any) -> Snapshots:
-    """An annotation makes it possible to find a class that is defined in a function."""
+    """The serializer for an attribute. Its annotation ``hint`` helps to find classes that are defined in a function."""
     kind = reader_of(Any).type
     with suppress(Mismatch):
         kind = reader_of(hint).type
@@ -207,7 +206,7 @@ def _snapshots(hint: Any) -> Snapshots:
 
 
 def _validation_error_class() -> Any:
-    """That of pydantic, which has no attributes and no constructor; or a class of no exception."""
+    """Pydantic's ``ValidationError``, which has no ordinary constructor; ``NoneType`` if pydantic is not loaded."""
     return getattr(sys.modules.get("pydantic_core"), "ValidationError", type(None))
 
 
@@ -220,7 +219,8 @@ class _Rebuilder:
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing
-        self._error: Exception | None = None  # once it is complete. Until then, it is not the job that uses its parts
+        # This is set once the exception is complete. An earlier use of a placeholder is not by the job's code.
+        self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:
         self._error = self._exception(recorded)
@@ -245,7 +245,7 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Only for a class that no handler can match: one that is private to the step, or that of a cause."""
+        """Replace a missing class that no ``except`` can name: a class private to the step, or that of a cause."""
         bases: list[type[Exception]] = []
         for name in classes:
             kind = find_class(name, self._function)
@@ -275,12 +275,12 @@ class _Rebuilder:
             name = key.removeprefix(".")  # a dot marks an attribute of the class
             if name == key or not has_class:
                 value = self._value(part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any))
-                with suppress(AttributeError, TypeError, ValueError):  # it is read-only
+                with suppress(AttributeError, TypeError, ValueError):  # the attribute may be read-only
                     object.__setattr__(error, name, value)
         return error
 
     def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
-        with suppress(Mismatch, TypeError):  # its class is not loaded
+        with suppress(Mismatch, TypeError):  # the value's class may not be loaded
             if part.error is not None:
                 return self._exception(part.error)
             if part.snapshot is not None:

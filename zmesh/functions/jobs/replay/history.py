@@ -17,8 +17,8 @@ from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import Put
 from zmesh.state.strong.access_check import JOB_STEP, data_name
 
-JOB_EVENT: Final = "event "  # below a job's data: the entries that earlier versions do not know
-MAX_LABEL_CHARS: Final = 100  # of a name in an entry
+JOB_EVENT: Final = "event "  # the key prefix of the entries that earlier versions do not know
+MAX_LABEL_CHARS: Final = 100  # limits the names in an entry
 BY_CANCEL: Final = b"cancelled"  # the data of an operation that was abandoned after its job was cancelled
 
 # When something happened in a scope: the number of the last turn, and the scope's clock in microseconds.
@@ -41,17 +41,17 @@ class OperationKind(enum.StrEnum):
     SCOPE = "scope"  # the whole scope
 
 
-LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)  # by ``Job.steps``
-REPEATABLE: Final = (OperationKind.SLEEP, OperationKind.CHILD)  # to repeat or omit one has no effect outside the job
+LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)  # shown by ``Job.steps``
+REPEATABLE: Final = (OperationKind.SLEEP, OperationKind.CHILD)  # safe to repeat or omit: no external effects
 
 
 class EntryOutcome(enum.IntEnum):
     RESULT = 0
-    OPEN = 1  # it has begun, and ``data`` has what it needs to continue, such as its deadline
+    OPEN = 1  # the operation has begun, and ``data`` has the state to resume it, such as its deadline
     ERROR = 2
     UNSTORABLE = 3  # an error that replaces the result of a step that has succeeded
-    ABANDONED = 4  # the code has stopped waiting for it, as after a timeout or a lost race
-    # Of a whole scope:
+    ABANDONED = 4  # the code stopped waiting for the operation, as after a timeout or a lost race
+    # The remaining outcomes apply to a whole scope.
     CANCELLED = 5  # the job's function got ``CancelledError``
     REWOUND = 6  # the scope has raised, so its next run forgets the failures from ``began`` on
     UNBLOCKED = 7  # the code has left the history at ``began``, and an operator has accepted that
@@ -66,24 +66,24 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     step: JobStep
     data: bytes
     outcome: EntryOutcome = EntryOutcome.RESULT
-    name: str = ""  # from the stable identity of the operation
+    name: str = ""  # derived from the operation's stable identity
     tries: int = 0
-    alias: str = ""  # its name in format 4, on which its key and its own scope are based
+    alias: str = ""  # the operation's name in format 4, on which its store key and its scope's names are based
     scope: str = ""  # "" for the job's body; otherwise the name and the tries of the step around it
-    label: str = ""  # for people: the qualified name of its function
+    label: str = ""  # the function's qualified name, for messages
     began: Position = START
     ended: Position = START
-    spelling: bytes = b""  # the digest of its call as that was written
-    digest: bytes = b""  # of its identity. Format 5 has it only with a spelling
-    set_orders: bytes = b""  # of the sets in its result
+    spelling: bytes = b""  # a digest of the call as the code wrote it
+    digest: bytes = b""  # a digest of the operation's identity; format 5 stores it only with a spelling
+    set_orders: bytes = b""  # the iteration order of the sets in the result
     changes: bytes = b""  # what the step has changed in its arguments
-    occurrence: int = 0  # of its identity; 0 before format 6
+    occurrence: int = 0  # numbers the operations of equal identity; 0 before format 6
     origin: CallOrigin = CallOrigin()
     checksums: tuple[int, ...] = ()  # They only serve to name the argument that differs in a blocked job.
 
     @property
     def is_listed(self) -> bool:
-        """Whether it is stored where earlier versions look for it. They store a sleep when it begins."""
+        """Whether the entry is stored under a key that earlier versions read. They store a sleep when it begins."""
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
@@ -100,7 +100,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def key(self) -> str:
-        """What follows the prefix of the job's data."""
+        """The entry's store key, relative to the job's data prefix."""
         if self.is_listed:
             return step_key(self.scope, self.alias)
         return f"{JOB_EVENT}{self.name} {self.tries}{' open' if self.outcome is EntryOutcome.OPEN else ''}"
@@ -122,12 +122,12 @@ def wrap_reference(write: Put, reference: bytes) -> bytes:
 
 
 def step_key(scope: str, alias: str) -> str:
-    """A dot marks a step within another step."""
+    """The relative store key of a step. A dot marks a step that is nested in another step."""
     return f"{JOB_STEP}.{alias}" if scope else JOB_STEP + alias
 
 
 def describe(kind: str, label: str) -> str:
-    """An operation, as a message names it."""
+    """Describe an operation for an error message."""
     if kind == OperationKind.INPUT:
         return f"the question {label!r}"
     nouns = {
@@ -172,13 +172,13 @@ class ScopeHistory:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
         self.end = START  # the latest position
-        self.progress = START  # when the latest step, question or spawn began that has succeeded
-        self.cancelled_at: Position | None = None  # unless a retry has followed
+        self.progress = START  # the start of the latest successful step, question or spawn
+        self.cancelled_at: Position | None = None  # None if the job was not cancelled, or was retried since
         self.is_unblocked = False  # an operator has accepted a divergence
         self.has_origins = True  # no worker of format 5 has recorded an operation
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}  # by digest
         self.alias_owners: dict[str, str] = {}  # the name that has each alias
-        self._digests: dict[bytes, set[bytes]] = {}  # of the identities of the recorded calls, by their spelling
+        self._digests: dict[bytes, set[bytes]] = {}  # the identity digests of the recorded calls, by spelling
         self._results: dict[str, Entry] = {}  # by name
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
@@ -204,7 +204,7 @@ class ScopeHistory:
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 if (
                     entry.step.kind != OperationKind.SLEEP
-                ):  # its deadline stays; a question's deadline and a step's tries do not
+                ):  # a retry keeps a sleep's deadline, but resets a question's deadline and a step's tries
                     self._open.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
                 self._open[entry.of_try] = entry
@@ -268,14 +268,14 @@ class ScopeHistory:
         return events
 
     def find(self, of_try: Try) -> Entry | None:
-        """The outcome of a try. Without a failure of its own, that is the result of any try."""
+        """The recorded failure of this try, or otherwise the result of any try of the operation."""
         return self._failures.get(of_try) or self._results.get(of_try[0])
 
     def find_open(self, of_try: Try) -> Entry | None:
         return self._open.get(of_try)
 
     def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
-        """The digest of a call's identity: the one that it was recorded with, if the code has given it another."""
+        """The identity digest for a call. If a code change has altered it, the recorded digest is used."""
         recorded = self._digests.get(spelling)
         return digest if recorded is None or digest in recorded else min(recorded)
 
@@ -284,7 +284,7 @@ class ScopeHistory:
 
     @property
     def failures(self) -> Iterable[Entry]:
-        """Those that the replay delivers again."""
+        """The recorded failures that the replay delivers again."""
         return self._failures.values()
 
     def is_ordered(self, entry: Entry) -> bool:
@@ -303,7 +303,7 @@ class ScopeHistory:
         return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late
 
     def consume(self, entry: Entry) -> None:
-        """The code has got to this entry."""
+        """Mark an entry as replayed."""
         self.required.pop(entry.of_try, None)
         self._ordered.discard(entry.of_try)
         if entry.outcome is EntryOutcome.RESULT:
@@ -364,9 +364,9 @@ class LegacyResults:
     """
 
     def __init__(self) -> None:
-        self.has_any = False  # replayed or not
+        self.has_any = False  # stays true after the entries are replayed
         self._by_key: dict[str, Entry] = {}
-        self._titles: Counter[str] = Counter()  # of the steps in the job's body
+        self._titles: Counter[str] = Counter()  # counts the steps of the job's body by title
 
     def add(self, key: str, entry: Entry, revision: int) -> None:
         self.has_any = True

@@ -30,11 +30,11 @@ from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
 MAX_STEPS: Final = 10_000  # the results, answers and sleeps of one job; all are read when it resumes
-MAX_DATA_BYTES: Final = 256 * KIB * KIB  # of its whole history, which a worker holds in memory to replay it
+MAX_DATA_BYTES: Final = 256 * KIB * KIB  # limits a history, which a worker holds in memory to replay it
 DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status and the timeline
-BATCH_BYTES: Final = 256 * KIB  # of a transaction, unless one value is larger
-STATUS_INTERVAL_S: Final = 0.2  # between two writes that nobody waits for
+BATCH_BYTES: Final = 256 * KIB  # limits a transaction, unless a single value is larger
+STATUS_INTERVAL_S: Final = 0.2  # the minimum interval between background writes
 # A caller of an earlier version that retries a job makes it visible to workers of format 5 again, and those check no
 # format number. They do decline a job whose stored defaults they cannot decode. So in format 6, the value of
 # ``JOB_DEFAULTS`` is an array of five: four elements with an argument that no function has, and the real value.
@@ -56,7 +56,7 @@ class Group:
 
     def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
         self.writes = writes
-        self.is_outcome = is_outcome  # the code has not seen it yet, so a cancellation that comes first drops it
+        self.is_outcome = is_outcome  # the code has not seen this outcome yet, so a cancellation can drop it
         self.is_dropped = False
 
 
@@ -72,7 +72,7 @@ class JobJournal:
         self.prefix = prefix
         self.legacy = LegacyResults()
         self.data_bytes = 0
-        self.keys: dict[str, JobStep | None] = {}  # of all the job's data; steps in their order
+        self.keys: dict[str, JobStep | None] = {}  # all of the job's data keys, with the steps in order
         self._claim = claim
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
@@ -82,7 +82,7 @@ class JobJournal:
         self._timeline = Timeline(prefix)
         self._entries: dict[str, dict[str, Entry]] = {}  # by scope and key, for the scopes that may run (again)
         self._groups: deque[Group] = deque()
-        self._added = 0  # groups
+        self._added = 0  # the number of groups that were queued
         self._written = 0
         self._barrier = 0  # so many groups must be written before an operation starts
         self._lock = asyncio.Lock()
@@ -107,7 +107,7 @@ class JobJournal:
             entry = decode_entry(stored.value)
             if entry.name:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                if entry.needs_format_5:  # a caller of an earlier version drops that from the record
+                if entry.needs_format_5:  # a caller of an earlier version may have erased the record's format
                     self._claim.require_format_5()
             else:
                 self.legacy.add(name, entry, stored.create_revision)
@@ -125,7 +125,7 @@ class JobJournal:
         return others
 
     def decode_entries(self, data: Sequence[KeyValue]) -> list[Entry]:
-        """Those of format 5 or later."""
+        """Decode the entries of format 5 or later."""
         prefixes = self.prefix + JOB_STEP, self.prefix + JOB_EVENT
         entries = (decode_entry(stored.value) for stored in data if stored.key.startswith(prefixes))
         return [entry for entry in entries if entry.name]
@@ -236,7 +236,7 @@ class JobJournal:
             self.flush_soon()
 
     async def flush_shielded(self) -> None:
-        """``flush``, in a task that the job's code may cancel."""
+        """Like ``flush``, but safe to call from a task that the job's code may cancel."""
         await asyncio.shield(self._lifecycle.spawn(self.flush, "job history"))
         if self._lifecycle.is_over:
             raise asyncio.CancelledError

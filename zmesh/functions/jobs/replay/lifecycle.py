@@ -97,14 +97,17 @@ class Lifecycle:
         self._main = None
 
     def _cancel_main(self) -> None:
-        """Within that task, the caller raises ``CancelledError`` itself, and a second one would hit a later write."""
+        """Cancel the function's task, unless it is the caller, which raises ``CancelledError`` itself.
+
+        A second cancellation would interrupt a later write.
+        """
         if self._main is not None and self._main is not asyncio.current_task(self.loop):
             self._main.cancel()
 
     # -- the other tasks -----------------------------------------------------------------------------------------------
 
     def track(self, owner: object) -> None:
-        """Cancel the current task at the end, unless ``untrack`` comes first."""
+        """Have the current task cancelled when the attempt ends, unless ``untrack`` is called first."""
         task = asyncio.current_task()
         if task is not None:
             self._others[owner] = task
@@ -127,7 +130,7 @@ class Lifecycle:
         try:
             await work()
         except asyncio.CancelledError:
-            if not self.is_over:  # else a write has raised it, and it only says that the attempt is over
+            if not self.is_over:  # once the attempt is over, writes raise this routinely
                 raise
         finally:
             self.untrack(owner)

@@ -9,18 +9,18 @@ from typing import Final, NamedTuple
 
 from zmesh.functions.encoding import is_json, read_untyped, write_in_order
 
-POSITION_BYTES: Final = 4  # at the end of the path of a task: the part that does not depend on names
+POSITION_BYTES: Final = 4  # the length of the suffix of a task's path that does not depend on names
 
 
 def child_identity(function: str, arguments: bytes) -> bytes:
-    """That from which a job derives the id of a child, so that it finds the same child when it resumes."""
+    """The bytes from which a job derives a child's id, so that it finds the same child when it resumes."""
     return write_in_order(("spawn", function, arguments if is_json(arguments) else read_untyped(arguments)))
 
 
 class Name(NamedTuple):
     """One try of one operation."""
 
-    digest: bytes  # of its identity
+    digest: bytes  # a hash of the operation's identity
     text: str
     tries: int  # how often an equal step has failed or was abandoned under this name
     occurrence: int = 0
@@ -33,8 +33,8 @@ def name_of(digest: bytes, occurrence: int) -> Name:
 class CallOrigin(NamedTuple):
     """What tells apart the operations of one identity, however their tasks interleave."""
 
-    task: bytes = b""  # the path of the task that has started it
-    arguments: bytes = b""  # a hash of those that are not part of its identity
+    task: bytes = b""  # the path of the task that started the operation
+    arguments: bytes = b""  # a hash of the arguments that are not part of the identity
     ordinal: int = 0  # how many calls of this identity the task has made before
 
 
@@ -81,11 +81,11 @@ class _Retry(NamedTuple):
 
     name: Name
     origin: CallOrigin
-    tasks: int  # how many the scope had created when the step failed
+    tasks: int  # how many tasks the scope had created when the step failed
 
 
 class Namesakes:
-    """The names of one identity, where tasks may reach their operations in another order in each attempt.
+    """Assigns names to operations of equal identity, which tasks may reach in a different order in each attempt.
 
     A new operation gets the next free occurrence, as from ``Names``. Its entry has its origin, and a replay gives the
     name only to an operation of that origin. If none comes, the driver chooses among the others with ``best_match``.
@@ -106,8 +106,8 @@ class Namesakes:
     )
 
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
-        self.is_shared = False  # by several tasks
-        self.is_stable = False  # a call has had its recorded arguments again
+        self.is_shared = False  # several tasks use this identity
+        self.is_stable = False  # a replayed call had the same arguments as its entry
         self._is_volatile = False  # A task has got its own entry with other arguments, such as a new timestamp.
         self.digest = digest
         self._occurrence = 0
@@ -137,7 +137,7 @@ class Namesakes:
         return CallOrigin(task, arguments, ordinal)
 
     def take(self, origin: CallOrigin, task_number: int) -> Name | None:
-        """None if it is not yet clear whether the operation is a recorded one."""
+        """The name for a call, or None while it is unclear whether the call is a recorded one."""
         self._note_task(origin.task)
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
@@ -156,7 +156,7 @@ class Namesakes:
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
-        """Other arguments may mean that tasks have traded their work, unless only the body's own task makes calls."""
+        """Claim a recorded name, unless different arguments suggest that tasks have swapped their work."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
             # The driver would decide as it did before, but might first wait for seconds.
@@ -209,7 +209,7 @@ class Namesakes:
 
 
 def best_match(recorded: CallOrigin, origins: Sequence[CallOrigin]) -> CallOrigin | None:
-    """The origin that stands for a recorded one by its task, or because it is the only one. None if that is unclear."""
+    """Match a recorded origin by task, by task position, or as the only candidate. None if that is ambiguous."""
     same_task = [origin for origin in origins if origin.task == recorded.task]
     same_position = [origin for origin in origins if origin.task[-POSITION_BYTES:] == recorded.task[-POSITION_BYTES:]]
     best = same_task or same_position or origins

@@ -32,11 +32,11 @@ from zmesh.state.protocol.kv_store import KIB, Delete
 from zmesh.state.strong.access_check import JOB_ANSWER
 
 logger = logging.getLogger("zmesh.jobs")
-OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # of a call that the mesh cannot make right now
+OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # for retrying a call during an outage
 CLOCK_CHECK_S: Final = 60.0  # a sleeping job reads the wall clock this often, since timers stop in a suspended laptop
-MAX_TEXT_CHARS: Final = 4096  # of a progress report or an error
+MAX_TEXT_CHARS: Final = 4096  # limits a progress report or an error message
 MAX_QUESTION_BYTES: Final = 64 * KIB
-MAX_SCHEMA_BYTES: Final = 351 * KIB  # with the question; the status that holds both is one value of the store
+MAX_SCHEMA_BYTES: Final = 351 * KIB  # includes the question, because both are stored in the job's status
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB  # a replay reads a larger result from the child again
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -52,7 +52,7 @@ async def sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
 
 @contextmanager
 def thread_waiting(scope: Scope) -> Iterator[None]:
-    """If a thread has asked for what is awaited within this context, it needs no slot and no place in its pool."""
+    """If a thread is blocked on the enclosed wait, free its concurrency slot and its place in the thread pool."""
     if SERVED.get() is None:
         yield
         return
@@ -71,7 +71,7 @@ def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
 
 
 class Outage:
-    """The waits of one call for a mesh that cannot make it right now. The job's status has the reason meanwhile."""
+    """Retries one call with backoff while the mesh cannot serve it. Meanwhile the job's status shows the reason."""
 
     def __init__(self, attempt: AttemptContext, what: str, limit_s: float = inf) -> None:
         """``limit_s`` is what remains of a timeout that the user has set."""
@@ -84,7 +84,7 @@ class Outage:
         self._lost_workers = 0
 
     def covers(self, error: NetworkError) -> bool:
-        """Whether to wait and try again. A call that keeps losing its worker may be what kills it."""
+        """Whether to retry after this error. Lost workers are limited, because the call may be crashing them."""
         if isinstance(error, PeerLost):
             self._lost_workers += 1
             return error.may_repeat and self._lost_workers < self._attempt.context.max_crashes
@@ -178,7 +178,8 @@ class StepOperation(Work):
                         continue
                     if failures >= policy.retries or isinstance(error, (Unstorable, *attempt.context.server.raises)):
                         raise
-                    if attempt.journal.entries_of(self.scope_id):  # the next try replays them, and needs the same start
+                    # The next try replays the nested steps, so it must start with the same arguments.
+                    if attempt.journal.entries_of(self.scope_id):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
                     retry_at_ms = attempt.runtime.wall_ms() + policy.delay_ms(failures, self.scope_id)
@@ -191,7 +192,7 @@ class StepOperation(Work):
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
-        attempt.slot.release()  # the inner scope holds it now
+        attempt.slot.release()  # the inner scope holds the slot now
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
                 returned = await self._invocation.perform(self._step, self._step.call)
@@ -270,7 +271,8 @@ class InputOperation(Work):
         if question.id is None:  # an answer under an id stays, so that no second one is accepted
             self.writes = (Delete(key),)
         async with attempt.slot.waiting():
-            if question.id is not None or self.opened is not None:  # it may have come early, or in time for a deadline
+            # The answer may have been sent in advance, or before a deadline that has passed since.
+            if question.id is not None or self.opened is not None:
                 answer = await self._read_answer(attempt, key, question_id)
                 if answer is not None:
                     if attempt.claim.record.question_id == question_id:
@@ -321,7 +323,7 @@ class InputOperation(Work):
     async def _ask(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
-            if claim.record.question_id != question_id:  # else an earlier attempt has asked it
+            if claim.record.question_id != question_id:  # an earlier attempt may already have asked this question
                 claim.update(question_id=question_id, complaint="", question_number=claim.record.question_number + 1)
             claim.update(question=encodable(self._question.text), schema=self._question.schema)
             try:
@@ -338,7 +340,7 @@ class InputOperation(Work):
                     attempt.journal.flush_soon()
 
     async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
-        """A valid answer, encoded and decoded. An invalid one to the open question is deleted, with the reason."""
+        """Return a valid answer, encoded and decoded. An invalid answer to the open question is rejected."""
         claim = attempt.claim
         strong = attempt.context.store.strong
         stored = await claim.stop_on_error(retry_until_available(strong.value, key, STORE_TIMEOUT_S))
@@ -355,7 +357,7 @@ class InputOperation(Work):
         return None
 
     def _decode(self, data: bytes) -> Any:
-        """As ``zmesh.unpack`` does. JSON has a line break in front, since strings and numbers look like MessagePack."""
+        """Decode an answer like ``zmesh.unpack``. JSON starts with a newline, to distinguish it from MessagePack."""
         return self._question.reader.read(data, as_json=len(data) > 1 and is_json(data))
 
 

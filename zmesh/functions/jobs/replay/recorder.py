@@ -29,18 +29,18 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
-SEEN_AT: Final = "__zmesh_seen_at__"  # an attribute of exceptions: by scope, the position at which the code got it
+SEEN_AT: Final = "__zmesh_seen_at__"  # this attribute of an exception says where each scope's code received it
 
 
 class JobOperation:
     """Something that a job waits for, and whose outcome it records."""
 
     kind: OperationKind
-    title: str  # in ``Job.steps``
-    label: str  # in messages
+    title: str  # shown by ``Job.steps``
+    label: str  # shown in error messages
     identity: bytes
-    legacy_identity: bytes | None = None  # under which workers of earlier versions look for it
-    spelling: bytes | None = None  # a call that is written like a recorded one keeps the identity of that
+    legacy_identity: bytes | None = None  # the identity that workers of earlier versions use
+    spelling: bytes | None = None  # the call as written; an equal spelling keeps its recorded identity
     fingerprint = b""  # the arguments that are not part of its identity
     checksums: Mapping[str, int] = {}  # The other arguments have one checksum per path.
 
@@ -52,19 +52,19 @@ class JobOperation:
     legacy_name: Name | None = None
     spelling_digest = b""
     alias = ""
-    set_orders = b""  # of its result
-    changes = b""  # to its arguments
+    set_orders = b""  # the iteration order of the sets in the result
+    changes = b""  # what the step has changed in its arguments
     preview = ""
     began = START
     began_ms = 0
-    entry: Entry | None = None  # its outcome
-    opened: Entry | None = None  # what it has noted before it had one
+    entry: Entry | None = None  # the outcome
+    opened: Entry | None = None  # the ``OPEN`` entry, with the state for resuming the operation
     is_alone = True  # no other operation of its scope was open meanwhile
-    is_counted = False  # toward the limit on steps
+    is_counted = False  # counts toward ``MAX_STEPS``
     future: asyncio.Future[None]
 
-    ended_ms = 0  # if ``Job.steps`` is not to show the real time
-    writes: tuple[Write, ...] = ()  # that belong in the transaction of its result
+    ended_ms = 0  # overrides the end time that ``Job.steps`` shows
+    writes: tuple[Write, ...] = ()  # committed in the same transaction as the result
 
     @property
     def is_shared(self) -> bool:
@@ -77,7 +77,7 @@ class JobOperation:
 
     @property
     def scope_id(self) -> str:
-        """That of a step's own scope. Each try has its own steps, keys and children."""
+        """The id of this step's own scope. Each try has its own steps, keys and children."""
         return f"{self.name.text} {self.name.tries}"
 
 
@@ -90,15 +90,15 @@ class Recorder:
         self.id = "" if step is None else step.scope_id
         self.history = ScopeHistory(attempt.journal.entries_of(self.id))
         self.clock = clock
-        self.turn = 0  # the last that was delivered
+        self.turn = 0  # the last delivered turn
         self.has_entries = self.history.end != START
         self.is_closed = False  # the body has ended
         self._attempt = attempt
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        self._last_turn = self.history.end[0]  # the last that was recorded
-        self._failures: list[tuple[Position, EntryOutcome]] = []  # that the code has seen
+        self._last_turn = self.history.end[0]  # the last recorded turn
+        self._failures: list[tuple[Position, EntryOutcome]] = []  # the failures that the code has seen
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)  # the job was retried
             self.history = ScopeHistory([*self._journal.entries_of(self.id), rewind])
@@ -177,7 +177,7 @@ class Recorder:
         return True
 
     def announce(self) -> bool:
-        """Record that this scope's step has begun, so that a replay requires it. Returns False if that is known."""
+        """Record that this scope's step has begun, so that a replay requires it. Returns whether it wrote an entry."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
             return False
         self._parent.note_open(self._step, b"")
@@ -215,7 +215,7 @@ class Recorder:
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
-        self.clock.log = None  # a retry would forget them
+        self.clock.log = None  # a retry would discard these wakeups anyway
         if self.has_entries:
             self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
         return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)

@@ -48,13 +48,13 @@ class Unstorable(Exception):
 
 
 class Work(JobOperation):
-    """An operation, with what it does."""
+    """An operation that can be executed, or restored from its recorded result."""
 
     function: Callable[..., Any] | None = None  # the user's code that it runs
     step: Step | None = None
-    arguments: dict[int | str, Any] | None = None  # that it may change
-    watch: ArgumentWatch | None = None  # of those
-    late_result: bytes | None = None  # of an abandoned try, which this try records as its own instead of running
+    arguments: dict[int | str, Any] | None = None  # the mutable arguments
+    watch: ArgumentWatch | None = None  # detects changes to ``arguments``
+    late_result: bytes | None = None  # an abandoned try's result, which this try adopts instead of running
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         """Returns the result, encoded and as the code gets it."""
@@ -94,7 +94,7 @@ class Scope:
             self._set_up()
 
     def _set_up(self) -> None:
-        """Most steps have no operations of their own, and so need none of this."""
+        """Create the recorder and the driver on first use. Most steps have no nested operations, and need neither."""
         if self._is_set_up:
             return
         self._is_set_up = True
@@ -150,7 +150,7 @@ class Scope:
         return self._names.take(identity).text
 
     def key_for(self, identity: bytes, operation: Work) -> str:
-        """What ``next_key`` returns for the occurrence that an operation has among its namesakes."""
+        """The key that ``next_key`` would return for the operation's occurrence number."""
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
@@ -168,7 +168,7 @@ class Scope:
         key.is_alone = len(self._tasks.running) == 1
         if key.is_alone:  # such a key has no entry, unless the code has changed
             key.name = namesakes.take_next()
-        else:  # a key cannot wait for the driver, but the order decides if no other task is on its way
+        else:  # this call cannot wait for the driver, so call order decides if all other tasks are idle
             taken = namesakes.take(key.origin, task.number)
             key.name = taken or (namesakes.take_next() if self._tasks.is_idle else namesakes.take_new())
         self._on_loop(partial(self._note_key, key))
@@ -187,7 +187,8 @@ class Scope:
             self._journal.add_barrier()
 
     def _announce(self) -> None:
-        if self._recorder.announce():  # that pins the step's alias, on which its keys depend, against a deploy
+        # The entry pins the step's alias, so that its idempotency keys survive a deploy.
+        if self._recorder.announce():
             self._journal.flush_soon(0.0)
 
     def _on_loop(self, call: Callable[[], object]) -> None:
@@ -231,7 +232,7 @@ class Scope:
     # -- the life of an operation --------------------------------------------------------------------------------------
 
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
-        """Not a coroutine function: operations are named in the order of the calls, whenever they are awaited."""
+        """Name an operation, and return the coroutine that runs it. Names follow the order of calls, not of awaits."""
         self._set_up()
         digest = self._names.digest_of(b"5 " + operation.identity)
         if operation.spelling is not None:
@@ -290,10 +291,10 @@ class Scope:
         try:
             raise value
         finally:
-            del value  # Its traceback keeps this frame.
+            del value  # avoids a reference cycle through the traceback
 
     async def _await_name(self, operation: Work) -> None:
-        """If the history has namesakes of another origin, the driver decides whether the operation is one of them."""
+        """Let the driver name an operation that may match an entry from another task, or with other arguments."""
         if operation.namesakes is not None and not operation.name.text:
             self._driver.hold(operation)
             await self._driver.park(operation)
@@ -322,7 +323,8 @@ class Scope:
             self._slot.release()
         if others and isinstance(owner, JobOperation):
             owner.is_alone = False
-        if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):  # any more have been marked
+        # If several operations are open, they are already marked.
+        if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):
             first.is_alone = False
         self._driver.open[owner] = None
         self._lifecycle.track(owner)
@@ -360,7 +362,7 @@ class Scope:
         """Look an operation up, and choose its alias."""
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
-            operation.legacy_name = None  # another task has given it back
+            operation.legacy_name = None  # the name comes from another task's failed try
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
         if entry is not None and self._has_origins and self._history.is_late(entry):
@@ -373,7 +375,7 @@ class Scope:
         alias = self._history.alias_of(name) or operation.legacy_name.text
         key = step_key(self.id, alias)
         entry = self._journal.legacy.find(key)
-        is_taken = entry is None and (self._journal.prefix + key) in self._journal.keys  # by a namesake
+        is_taken = entry is None and (self._journal.prefix + key) in self._journal.keys
         is_taken = is_taken or (operation.is_shared and self._history.alias_owners.get(alias, name) != name)
         operation.alias = name if is_taken else alias
         if (
@@ -386,7 +388,7 @@ class Scope:
         return entry
 
     def _inherit(self, operation: Work, late: Entry) -> None:
-        """The next try replaces a result that came too late, so that the history says who has seen it, and when."""
+        """Let this try take over an abandoned try's result, so that the history shows when the code saw it."""
         operation.alias = late.alias
         operation.is_counted = True
         if late.origin.arguments == operation.origin.arguments and not late.changes:
@@ -428,7 +430,7 @@ class Scope:
         try:
             if self._slot.is_draining and not self.id:
                 async with self._slot.waiting():
-                    await asyncio.Event().wait()  # until the attempt is stopped: the next one runs it
+                    await asyncio.Event().wait()  # blocks until the attempt stops; the next attempt runs the operation
             await self._slot.acquire()
             self._note_start(operation)
             if self._journal.is_behind:
@@ -478,7 +480,7 @@ class Scope:
         except asyncio.CancelledError as error:
             if self._lifecycle.is_over or is_cancelled():
                 raise
-            outcome = EntryOutcome.ERROR  # it has awaited a task that somebody has cancelled
+            outcome = EntryOutcome.ERROR  # the operation awaited a task that was cancelled
             failure = as_failure(error)
             failure.__cause__ = error
         else:
@@ -548,7 +550,7 @@ class Scope:
             )
 
     def _room_for_changes(self, outcome_bytes: int) -> int:
-        """Changes leave half of a history to results, since a job fails only if a result does not fit."""
+        """The bytes available for argument changes. Half of a history is reserved for results, which must fit."""
         return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._journal.data_bytes)
 
     def _record_changes(self, operation: Work, outcome_bytes: int = 0) -> None:

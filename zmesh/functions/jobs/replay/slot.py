@@ -90,7 +90,7 @@ class JobSlot:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Within this context, a holder only waits."""
+        """Release the caller's hold during a wait, and reacquire the slot afterwards."""
         self.release()
         try:
             yield
