@@ -33,7 +33,7 @@ from zmesh.security import (
     key_label,
     revocations,
 )
-from zmesh.security.ca.authority import SHARE_LIFE_MS
+from zmesh.security.ca.authority import DELEGATION_LIFE_MS
 from zmesh.security.policy.signed import PolicyOrder, sign_policy
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
@@ -277,7 +277,7 @@ def test_one_who_has_a_share_lets_machines_in_and_out_for_years(machines: Machin
     machines.share()
     lamp = joined(machines.vault, tmp_path / "lamp", "lamp")
     assert accepts(machines.laptop, identity_of(lamp)) == accepts(machines.laptop, identity_of(lamp, "lamp/2")) == ""
-    late = NOW + SHARE_LIFE_MS - YEAR_MS - DAY_MS
+    late = NOW + DELEGATION_LIFE_MS - YEAR_MS - DAY_MS
     newcomer = identity_of(joined(machines.vault, tmp_path / "late", "late", late), now_ms=late)
     assert accepts(machines.laptop, newcomer, late) == ""
     machines.vault.administration().revoke("laptop", machines.certificates(), NOW)

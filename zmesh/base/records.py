@@ -84,7 +84,7 @@ class AuthorityPart(enum.IntEnum):
     """Whether a node can certify others. This needs no proof: what the node signs proves itself."""
 
     NONE = 0  # cannot certify
-    SHARE = 1  # was given a share of the authority
+    SHARE = 1  # has a delegation from the root CA
     FOUNDING = 2  # has the root CA key
 
 

@@ -93,7 +93,7 @@ class NodeHome(Protocol):
         """Whether this machine has the root CA key."""
 
     def authority(self) -> Authority:
-        """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine has no share in it."""
+        """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine is not a CA."""
 
     def open_rulings(self) -> Rulings:
         """The revocation list, as far as this machine knows it. Raises ``KeystoreError``. Blocks."""

@@ -47,7 +47,7 @@ class BackupHeader(Struct, frozen=True, kw_only=True):
 
     mesh: str  # the name of the directory
     mesh_id: str
-    machine: str  # the name that the founding machine gives to a node without one
+    machine: str  # the name that the machine with the root CA key gives to a node without one
     made_ms: int
     software: str
     key_id: str = ""  # of the ``StorageKey``; empty if nothing is encrypted

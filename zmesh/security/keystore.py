@@ -69,11 +69,11 @@ from zmesh.security.ca.authority import (
     NODE_LIFE_MS,
     Authority,
     AuthorityStore,
+    Delegation,
     Enrolment,
     Invitation,
     IssuedCertificate,
     NameTaken,
-    Share,
     numbered,
 )
 from zmesh.security.ca.inventory import Inventory, Machine
@@ -1006,14 +1006,14 @@ class NodeIssuer:
         ruling = self._rulings.ruling_on(key_names(node.keys.curve_public, node.keys.signing_public))
         return ruling.certificate if ruling is not None and ruling.standing is Standing.AUTHORITY else b""
 
-    def delegation(self) -> Share | None:
+    def delegation(self) -> Delegation | None:
         """This machine's delegation, if it has one."""
         for name in self.own_names():
             node = self._nodes.load(name)
             if node is None:
                 continue
             if certificate := self.delegation_certificate(node):
-                return Share(name, node.keys.signing_seed, certificate)
+                return Delegation(name, node.keys.signing_seed, certificate)
         return None
 
     def is_revoked(self, node: StoredNode) -> bool:
@@ -1049,7 +1049,8 @@ class NodeIssuer:
         if not client:
             return self._certified(node.name, now_ms)
         issuer = self._certified(node.name.partition("/")[0], now_ms)
-        return StoredNode(node.name, node.keys, self._sign_as_machine(issuer, node.name, node.keys, now_ms, CLIENT_LIFE_MS))
+        certificate = self._sign_as_machine(issuer, node.name, node.keys, now_ms, CLIENT_LIFE_MS)
+        return StoredNode(node.name, node.keys, certificate)
 
     def own_names(self) -> list[str]:
         """The names of this machine that the authority has certified. The machine's own name comes first."""

@@ -188,7 +188,7 @@ class Rulings:
     def role_changes(self) -> RoleChanges:
         """Internal. The roles that the authority has changed since it certified them."""
         given = {}
-        without_share = set()
+        without_delegation = set()
         with self._lock:
             for signed in self._book:
                 ruling = signed.ruling
@@ -197,8 +197,8 @@ class Rulings:
                     if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
                         given[amendment.about] = amendment.roles
                 elif signed.signer is None and ruling.standing is Standing.MEMBER and not is_amendment(ruling):
-                    without_share.add(ruling.subject)
-        return RoleChanges(given, frozenset(without_share))
+                    without_delegation.add(ruling.subject)
+        return RoleChanges(given, frozenset(without_delegation))
 
     def is_withdrawn(self, label: str) -> bool:
         """Whether the invitation with this label was withdrawn."""

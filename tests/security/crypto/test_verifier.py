@@ -267,7 +267,7 @@ def test_without_the_expiry_check_an_old_certificate_gets_through(
     ("rule", "changes"),
     [
         ("check_delegated_name", {"name": "desk/2"}),
-        ("check_share", {"name": "laptop2"}),
+        ("check_delegated_ca", {"name": "laptop2"}),
         ("check_period_within", {"not_after_ms": NOW + 31 * DAY_MS}),
         ("check_period_within", {"not_before_ms": NOW - DAY_MS}),
         ("check_delegated_roles", {"roles": ("operator",)}),

@@ -245,7 +245,7 @@ def test_names_are_the_same_here_and_in_the_configuration() -> None:
         ("check_signatures", [signed(NODE, b"B" * 32)], NOW),
         ("check_root", [signed(replace(NODE, name="laptop/2"), AUTHORITY_KEY)], NOW),
         ("check_delegated_name", chain_of(replace(LEAF, name="laptop/2")), NOW),
-        ("check_share", chain_of(replace(LEAF, name="laptop")), NOW),
+        ("check_delegated_ca", chain_of(replace(LEAF, name="laptop")), NOW),
         ("check_period_within", chain_of(replace(LEAF, not_after_ms=END)), NOW),
         ("check_delegated_roles", chain_of(replace(LEAF, roles=("operator",))), NOW),
         ("check_started", chain_of(None), START - CLOCK_GRACE_MS - 1),

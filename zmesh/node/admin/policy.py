@@ -360,7 +360,7 @@ def _short(refusal: Refusal) -> str:
 def _orders_in(rulings: Rulings, signed: bytes | None) -> dict[int, PolicyOrder]:
     """The orders of this machine's history, or the one that another node has sent, by number. Blocks.
 
-    Another node's counts only if its signer has the authority now: whoever has lost its share can sign any date.
+    Another node's counts only if its signer has the authority now: whoever has lost its delegation can sign any date.
     """
     found = {}
     for data in map(rulings.history.signed, rulings.history.numbers()) if signed is None else (signed,):

@@ -1,4 +1,4 @@
-"""Finds out which machines have the authority's decisions: revocations, shares, roles, invitations and the policy.
+"""Finds out which machines have the CA's decisions: revocations, delegations, roles, invitations and the policy.
 
 Nodes with the same decisions have the same digest of them. So one request serves for every kind of decision.
 """

@@ -94,7 +94,7 @@ class ControlPlane:
     ) -> None:
         """``notify`` gets every notice, on the control thread.
 
-        ``authority`` returns this machine's share in the mesh authority, if it has one. ``plane_state`` records the
+        ``authority`` returns this machine's certificate authority, if it has one. ``plane_state`` records the
         nodes from which the data plane receives anything. ``rulings`` are those that ``verifier`` consults. ``trusted``
         says whether they are up to date: if this machine was offline, it asks other nodes before it admits any.
         """

@@ -1,4 +1,4 @@
-"""Administration of a mesh: revocations, roles, invitations, shares in the authority, and policies.
+"""Administration of a mesh: revocations, roles, invitations, delegations, and policies.
 
 Each decision is signed on this machine, and stored beside its keys. The nodes that run here send it to all others.
 """
@@ -17,9 +17,9 @@ from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.security.ca.authority import (
+    DELEGATION_LIFE_MS,
     NODE_LIFE_MS,
     PREFIX,
-    SHARE_LIFE_MS,
     Authority,
     check_roles,
     parse_join_string,
@@ -50,7 +50,7 @@ from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, CertifiedKeys, Ke
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part
 
 MAX_NAMED: Final = 10  # in one error's text
-FOUNDING_ONLY: Final = (
+ROOT_CA_ONLY: Final = (
     "this needs the root CA key: run the command on the machine that created the mesh, or on one where the key was "
     "restored with `zmesh authority restore`"
 )
@@ -66,7 +66,7 @@ class Outcome(Struct, frozen=True):
     """The result of a decision."""
 
     rulings: tuple[Ruling, ...]  # the new rulings; the one about the given node comes first
-    must_join_again: tuple[str, ...] = ()  # members that only had a certificate by a share that is taken back
+    must_join_again: tuple[str, ...] = ()  # members that only had a certificate by a delegation that is taken back
     withdrawn: tuple[InvitationStatus, ...] = ()  # the invitations that this has ended
     warnings: tuple[str, ...] = ()  # what else the administrator should know
     reach: Reach = Reach()  # where it has taken effect; only a running node finds that out
@@ -155,7 +155,7 @@ class Administration:
         if known is not None and known.standing is Standing.REVOKED:
             raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
-            raise UsageError(f"{name} is a CA machine, so {FOUNDING_ONLY}")
+            raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
         confirmed = self._confirm(names)
         ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
         outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
@@ -323,7 +323,7 @@ class Administration:
         if known is not None and known.standing is Standing.REVOKED:
             raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
-            raise UsageError(f"{name} is a CA machine, so {FOUNDING_ONLY}")
+            raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
         records = self._records(now_ms)
         used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
         warnings = [
@@ -348,7 +348,7 @@ class Administration:
     def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Make a member a delegated CA, so that it can certify, invite and revoke others too."""
         if self._authority.share is not None:
-            raise UsageError(FOUNDING_ONLY)
+            raise UsageError(ROOT_CA_ONLY)
         members = self._read(certificates)
         member = members.get(name)
         if member is None:
@@ -375,7 +375,7 @@ class Administration:
         return Outcome((ruling, *protected))
 
     def _protect_own(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
-        """Rule that this machine's nodes hold the authority, so that no holder of a share can revoke them."""
+        """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
         own = [members[name] for name in self._own if name in members and "/" not in name]
         return [
             self._rule(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
@@ -386,7 +386,7 @@ class Administration:
     def take_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Withdraw a member's CA delegation. It stays a member."""
         if self._authority.share is not None:
-            raise UsageError(FOUNDING_ONLY)
+            raise UsageError(ROOT_CA_ONLY)
         if name in self._own:
             raise UsageError(f"{name} is this machine, which has the root CA key: it cannot be removed as a CA")
         found = next((each for each in holders(self._rulings) if each.name == name), None)
@@ -400,7 +400,7 @@ class Administration:
         return Outcome((ruling, *confirmed), self._orphans(names, members))
 
     def _confirm(self, signer: KeyNames) -> list[Ruling]:
-        """Sign the rulings of this holder of a share again, since its own signatures are void without the share."""
+        """Sign the rulings of this delegated CA again, since its own signatures are void without the delegation."""
         if self._authority.share is not None:
             return []
         policy = self._rulings.policy
@@ -411,18 +411,18 @@ class Administration:
         return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
 
     def _counts(self, ruling: Ruling) -> bool:
-        """False for roles that a share has given to a holder of the authority."""
+        """False for roles that a delegated CA has given to a holder of the authority."""
         amendment = amendment_in(ruling)
         known = self._rulings.ruling_on(_key_names(amendment.about)) if amendment is not None else None
         return known is None or known.standing is not Standing.AUTHORITY
 
     def _orphans(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
-        """The members whose only certificate depends on this holder of a share."""
+        """The members whose only certificate depends on this delegated CA."""
         certified = self._authority.certified()
         admitted = [
             (name, member)
             for name, member in members.items()
-            if member.chain.is_by_share and _is_same(member.chain.public_keys[-1], names) and "/" not in name
+            if member.chain.is_by_delegation and _is_same(member.chain.public_keys[-1], names) and "/" not in name
         ]
         return tuple(
             name
@@ -511,7 +511,7 @@ class Administration:
                 name=name,
                 by=self._own[0] if self._own else "",
                 at_ms=now_ms,
-                until_ms=now_ms + SHARE_LIFE_MS + NODE_LIFE_MS,
+                until_ms=now_ms + DELEGATION_LIFE_MS + NODE_LIFE_MS,
                 certificate=certificate,
             )
         )

@@ -513,7 +513,7 @@ def _act(
 
 
 NODE_LIFE_MS = 365 * DAY_MS
-SHARE_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the root CA key
+DELEGATION_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the root CA key
 MAX_INVITATIONS = 1000  # stored at a time
 MAX_VALID_MS = 30 * DAY_MS  # of an invitation, since anyone who finds it can join
 MAX_MACHINES = 1000  # for one invitation
@@ -545,7 +545,7 @@ class NameRules:
         """Called before the name is certified for these keys. Raises ``KeystoreError`` to prevent that."""
 
 
-class Share(HoldsSecrets, Struct, frozen=True):
+class Delegation(HoldsSecrets, Struct, frozen=True):
     """A node's delegation: its signing key, and the root CA key's certificate for it."""
 
     name: str
@@ -563,12 +563,12 @@ class Authority(HoldsSecrets):
     Several threads and processes may use an authority.
     """
 
-    def __init__(self, directory: Path, mesh: MeshFile, key: AuthorityFile | Share) -> None:
+    def __init__(self, directory: Path, mesh: MeshFile, key: AuthorityFile | Delegation) -> None:
         """Internal. Only zmesh creates these objects."""
         self._mesh = mesh
         self._signing_seed = key.signing_seed
         self._store = AuthorityStore(directory)
-        self.share = key if isinstance(key, Share) else None  # this machine's share; None if it has the root CA key
+        self.share = key if isinstance(key, Delegation) else None  # None with the root CA key
         self.public = mesh.authority_public  # Ed25519, 32 bytes
         self.mesh_id = mesh_id_of(self.public)  # 32 hexadecimal digits
 
@@ -671,7 +671,7 @@ class Authority(HoldsSecrets):
             if not records.may_have(name, holder_of(curve_public, signing_public)):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
             given = (AUTHORITY_ROLE, *kept)
-            return self._sign(records, name, curve_public, signing_public, now_ms, SHARE_LIFE_MS, given)
+            return self._sign(records, name, curve_public, signing_public, now_ms, DELEGATION_LIFE_MS, given)
 
     def create_invitation(
         self,
@@ -717,7 +717,8 @@ class Authority(HoldsSecrets):
                     f"there are already {MAX_INVITATIONS} invitations, which is the limit: wait until some expire"
                 )
             if free_name is not None:
-                if free_name not in records.certificates and self.share is None:  # a share does not know all names
+                # A delegated CA does not know all names.
+                if free_name not in records.certificates and self.share is None:
                     known = ", ".join(sorted(records.certified())) or "none"
                     raise UsageError(f"no machine in the mesh is named {free_name!r} (known names: {known})")
                 records.certificates[free_name] = FREED

@@ -35,7 +35,7 @@ from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 
 # part of what is signed, so that a signature for another purpose is not valid here
 CONTEXT: Final = b"zmesh inventory 1\0"
-FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a share
+FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a delegation
 PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
 MAX_DEPARTED: Final = 128  # ephemeral machines that have gone, and are remembered so that they can be revoked by name
 
@@ -53,7 +53,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     admitted_ms: int = 0  # when it got its first certificate
     certified_by: str = ""  # the delegated CA that signed its certificate; "" for the root CA key
     invitations: tuple[str, ...] = ()  # the ids of those that it has used
-    is_revoked: bool = False  # it was revoked, or admitted by a share that was taken back
+    is_revoked: bool = False  # it was revoked, or admitted by a delegation that was taken back
     is_there: bool = False  # one of its nodes is running, and in contact
     has_authority: bool = False  # it can invite and revoke
     home: str = ""  # the holder of the authority of which this is only a further name, if any
@@ -73,7 +73,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     left: int  # how many further machines it is for
     used_by: tuple[str, ...]  # the machines that have joined with it
     has_unknown_users: bool  # further machines may have: earlier versions remember only the last one
-    is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the share of its maker
+    is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the delegation of its maker
     is_open: bool  # a machine can join with it now
     is_ephemeral: bool = False  # it admits ephemeral machines, which ``used_by`` names only until they are forgotten
 
@@ -116,7 +116,7 @@ class Inventory:
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")
         self._has_ledger = (directory / "authority").is_dir()
-        self._is_founding = is_founding
+        self._has_root_key = is_founding
 
     @cached_property
     def own(self) -> Mapping[str, bytes]:
@@ -128,7 +128,7 @@ class Inventory:
         """Machines whose invitations are void, if they have made any."""
         rulings = self.rulings.in_force()
         holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
-        return {each.name for each in rulings if each.name} - holders - set(self.own if self._is_founding else ())
+        return {each.name for each in rulings if each.name} - holders - set(self.own if self._has_root_key else ())
 
     def _records(self, now_ms: int) -> InventoryRecords:
         """All that this machine knows, without the machines that a ruling has forgotten."""
@@ -220,7 +220,7 @@ class Inventory:
             for each in listing.expected(now_ms)
             if each.has_authority and not each.home and each.name not in self.own
         ]
-        if not (holders or self._is_founding):
+        if not (holders or self._has_root_key):
             holders = [FOUNDER]
         return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
 
@@ -264,7 +264,7 @@ class Inventory:
             certified_by=issuer,
             invitations=entry.invitations,
             is_revoked=is_revoked,
-            has_authority=standing is Standing.AUTHORITY or (self._is_founding and entry.name in self.own),
+            has_authority=standing is Standing.AUTHORITY or (self._has_root_key and entry.name in self.own),
             home=entry.home,
             is_ephemeral=is_ephemeral(entry.certificate),
         )

@@ -302,7 +302,7 @@ def prove(
     keys = CertifiedKeys(
         names=tuple(certificate.name for certificate in certificates),
         public_keys=public_keys,
-        is_by_share=len(certificates) > 1 and "/" not in certificates[-2].name,
+        is_by_delegation=len(certificates) > 1 and "/" not in certificates[-2].name,
         issued_ms=certificates[1 if "/" in leaf.name else 0].not_before_ms,
     )
     return leaf, verified, keys

@@ -109,10 +109,10 @@ class RoleChanges(Struct, frozen=True):
     """Where the roles of machines differ from those in their certificates. Keys are the hashes of their keys."""
 
     given: Mapping[bytes, tuple[str, ...]] = {}
-    without_share: frozenset[bytes] = frozenset()  # their certificates may still have the role ``authority``
+    without_delegation: frozenset[bytes] = frozenset()  # their certificates may still have the role ``authority``
 
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
         """The roles that count for a machine."""
-        has_share = AUTHORITY_ROLE in certified and holder not in self.without_share
+        has_delegation = AUTHORITY_ROLE in certified and holder not in self.without_delegation
         others = (role for role in without_mark(self.given.get(holder, certified)) if role != AUTHORITY_ROLE)
-        return (AUTHORITY_ROLE, *others) if has_share else tuple(others)
+        return (AUTHORITY_ROLE, *others) if has_delegation else tuple(others)

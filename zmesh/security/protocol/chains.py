@@ -1,8 +1,8 @@
 """Certificates and the rules for chains of them (docs/spec/04-trust.md), without any cryptography.
 
 A chain is either one certificate signed by the mesh authority, or a certificate signed by a node, followed by that
-node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a share in the
-authority, and may sign for any name. ``check_period`` checks the dates, and ``check_claims`` all other rules. The
+node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a delegation from the
+root CA, and may sign for any name. ``check_period`` checks the dates, and ``check_claims`` all other rules. The
 latter takes a function that checks signatures, so that the rules can be tested and simulated without keys. Revocation
 is in ``zmesh/security/protocol/rulings.py``.
 """
@@ -109,7 +109,7 @@ def check_claims(
             check_period_within(certificate, issuer, MAX_DELEGATED_LIFE_MS)
             check_delegated_roles(certificate, issuer)
         else:
-            check_share(certificate, issuer, links[-1].certificate)
+            check_delegated_ca(certificate, issuer, links[-1].certificate)
             check_period_within(certificate, issuer, MAX_ISSUED_LIFE_MS)
     return links[0].certificate
 
@@ -189,7 +189,7 @@ def check_delegated_name(leaf: Certificate, issuer: Certificate) -> None:
         )
 
 
-def check_share(leaf: Certificate, issuer: Certificate, root: Certificate) -> None:
+def check_delegated_ca(leaf: Certificate, issuer: Certificate, root: Certificate) -> None:
     """Check that the mesh authority has allowed ``issuer`` to sign for a name that is not below its own."""
     if leaf.issuer != issuer.name or issuer is not root or AUTHORITY_ROLE not in issuer.roles:
         raise _refuse(

@@ -48,7 +48,7 @@ class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     by: Annotated[str, Meta(max_length=95)]  # the node on which the ruling was made, for users
     at_ms: _Time  # when it was made, in ms since the epoch
     until_ms: _Time  # no certificate for these keys can be valid after this
-    certificate: Annotated[bytes, Meta(max_length=2048)] = b""  # for AUTHORITY: the certificate that gives the share
+    certificate: Annotated[bytes, Meta(max_length=2048)] = b""  # the delegation, in an AUTHORITY ruling
 
     def rank(self) -> tuple[int, bool]:
         """Sort key. Of two rulings with the same number, made on two sides of a partition, the revocation counts."""
@@ -82,7 +82,7 @@ class CertifiedKeys(Struct, frozen=True):
 
     names: tuple[str, ...]  # of the nodes
     public_keys: tuple[KeyNames, ...]
-    is_by_share: bool  # the last node has certified the one before it by its delegation
+    is_by_delegation: bool  # the last node has certified the one before it by its delegation
     issued_ms: int = 0  # the start of the machine's certificate
 
 
@@ -98,18 +98,18 @@ class RulingBook:
     """All rulings known to a node. It holds no keys: signatures are verified before.
 
     A ruling signed by the root CA key always counts. One signed by another holder of the authority counts while the
-    signer holds the authority, and never if it is about another holder. So a stolen share cannot be used to shut out
-    the other holders, and all its rulings are void once the root CA key revokes the share.
+    signer holds the authority, and never if it is about another holder. So a stolen delegation cannot shut out
+    the other holders, and all its rulings are void once the root CA key revokes the delegation.
     """
 
     def __init__(self) -> None:
         self._about: dict[bytes, dict[bytes, SignedRuling]] = {}  # by the name of the keys, then by the signer's
-        self._founding_count = 0  # rulings by the root CA key
-        self._other_count = 0  # rulings by holders of a share
+        self._root_count = 0  # rulings by the root CA key
+        self._other_count = 0  # rulings by delegated CAs
         self.digest = 1  # of all rulings; never 0, which means that a node knows no rulings
 
     def __len__(self) -> int:
-        return self._founding_count + self._other_count
+        return self._root_count + self._other_count
 
     def __iter__(self) -> Iterator[SignedRuling]:
         return iter([signed for about in self._about.values() for signed in about.values()])
@@ -128,41 +128,41 @@ class RulingBook:
             ruling = self.ruling_on(keys)
             if ruling is not None and ruling.standing is Standing.REVOKED:
                 return name, ruling
-        if chain.is_by_share and not self.is_authority(chain.public_keys[-1]):
-            ruling = self.in_force(chain.public_keys[-1].holder, founding_only=True)
+        if chain.is_by_delegation and not self.is_authority(chain.public_keys[-1]):
+            ruling = self.in_force(chain.public_keys[-1].holder, root_only=True)
             return (chain.names[-1], ruling) if ruling is not None else None
         return None
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
         """The ruling in force for these keys: a revocation, if there is one under either name."""
-        is_holder = self._has_founding(names.holder, Standing.AUTHORITY)
-        found = [self.in_force(name, founding_only=is_holder) for name in (names.holder, names.fingerprint)]
+        is_holder = self._has_root_ruling(names.holder, Standing.AUTHORITY)
+        found = [self.in_force(name, root_only=is_holder) for name in (names.holder, names.fingerprint)]
         revoked = [ruling for ruling in found if ruling is not None and ruling.standing is Standing.REVOKED]
         return revoked[0] if revoked else found[0]
 
-    def in_force(self, name: bytes, *, founding_only: bool = False) -> Ruling | None:
+    def in_force(self, name: bytes, *, root_only: bool = False) -> Ruling | None:
         """The ruling in force among those about keys of this name."""
-        founding_only = founding_only or self._has_founding(name, Standing.AUTHORITY)
+        root_only = root_only or self._has_root_ruling(name, Standing.AUTHORITY)
         counted = [
             signed.ruling
             for signed in self._about.get(name, {}).values()
-            if signed.signer is None or (not founding_only and self.is_authority(signed.signer))
+            if signed.signer is None or (not root_only and self.is_authority(signed.signer))
         ]
         return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
 
     def in_force_for(self, name: bytes, holder: bytes) -> Ruling | None:
-        """As ``in_force``, for rulings that concern a node under another name: its share protects it from those too."""
-        return self.in_force(name, founding_only=self._has_founding(holder, Standing.AUTHORITY))
+        """As ``in_force``, for rulings that concern a node under another name. A delegation protects it here too."""
+        return self.in_force(name, root_only=self._has_root_ruling(holder, Standing.AUTHORITY))
 
     def is_authority(self, names: KeyNames) -> bool:
         """Whether a node still holds the authority that its certificate gives it, as far as this node knows."""
-        founding = self._about.get(names.holder, {}).get(b"")
-        is_taken_back = founding is not None and founding.ruling.standing is not Standing.AUTHORITY
-        return not is_taken_back and not self._has_founding(names.fingerprint, Standing.REVOKED)
+        by_root = self._about.get(names.holder, {}).get(b"")
+        is_taken_back = by_root is not None and by_root.ruling.standing is not Standing.AUTHORITY
+        return not is_taken_back and not self._has_root_ruling(names.fingerprint, Standing.REVOKED)
 
-    def _has_founding(self, name: bytes, standing: Standing) -> bool:
-        founding = self._about.get(name, {}).get(b"")
-        return founding is not None and founding.ruling.standing is standing
+    def _has_root_ruling(self, name: bytes, standing: Standing) -> bool:
+        by_root = self._about.get(name, {}).get(b"")
+        return by_root is not None and by_root.ruling.standing is standing
 
     def next_number(self, name: bytes) -> int:
         """The number for a new ruling about keys of this name."""
@@ -195,7 +195,7 @@ class RulingBook:
         This does not use the clock: a clock that is years ahead for an hour would otherwise cancel all revocations.
         """
         is_other = added.signer is not None
-        count = self._other_count if is_other else self._founding_count
+        count = self._other_count if is_other else self._root_count
         if count <= MAX_RULINGS:
             return True
         alike = [signed for signed in self if (signed.signer is not None) is is_other]
@@ -218,7 +218,7 @@ class RulingBook:
 
     def _count(self, signed: SignedRuling, change: int) -> None:
         if signed.signer is None:
-            self._founding_count += change
+            self._root_count += change
         else:
             self._other_count += change
 
