@@ -78,7 +78,17 @@ MAX_PASSED_OVER: Final = 2
 class ConflatedFeed:
     """The messages of one priority that one publisher sends for one subscription of this node."""
 
-    __slots__ = ("refreshing", "refresh_sent_at", "delay_ms", "incarnation", "needs_request", "node_id", "priority", "rtt_s", "topic")
+    __slots__ = (
+        "delay_ms",
+        "incarnation",
+        "needs_request",
+        "node_id",
+        "priority",
+        "refresh_sent_at",
+        "refreshing",
+        "rtt_s",
+        "topic",
+    )
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
         """``topic`` is empty if the publisher runs an earlier version, which sends every message unrequested."""

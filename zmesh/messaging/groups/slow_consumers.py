@@ -206,8 +206,7 @@ class SlowConsumers:
             source.release(credit.size)
 
     def _check_slow_consumer(self, consumer: Consumer) -> None:
-        """Report the agent's gaps once half of its buffer is free, and resume backpressure once it nearly catches up.
-        """
+        """Report the agent's gaps once its buffer is half free, and resume backpressure once it nearly catches up."""
         if consumer.held_bytes > self._room_bytes // 2:
             return
         gaps = consumer.gaps

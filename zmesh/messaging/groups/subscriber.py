@@ -83,7 +83,7 @@ class Subscriptions:
     """This node's subscriptions to all peers.
 
     There is one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed's
-    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out peer_topic
+    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out its
     effects: it delivers frames through ``LocalMembers``, reports positions and requests repairs. An agent that joins
     late and wants earlier messages first gets them by a ``RetainedReplay``.
     """
@@ -258,7 +258,7 @@ class Subscriptions:
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
-        """Unsubscribe from broadcasts. Returns for each peer peer_topic incarnation and the number expected next."""
+        """Unsubscribe from broadcasts. Returns for each peer its incarnation and the number expected next."""
         self._hears_broadcasts = False
         feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
         for peer in self.peers.values():
@@ -334,7 +334,7 @@ class Subscriptions:
     # -- frames and control messages -----------------------------------------------------------------------------------
 
     def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
-        """Process a frame from a peer's publish socket, or from peer_topic link. ``body`` is the payload of a large one."""
+        """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
@@ -569,7 +569,7 @@ class Subscriptions:
 
 # -- one peer ----------------------------------------------------------------------------------------------------------
 #
-# A node subscribes to a peer's groups first, and to peer_topic broadcasts once the peer has confirmed the groups. Before peer_topic
+# A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
 # first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
 
 ASK_AGAIN: Final = Backoff(0.2, 2.0)  # for repeating an unconfirmed subscription
@@ -698,7 +698,7 @@ class PeerSubscription:
         self.ask_for_broadcasts()
 
     def tick(self, now: float) -> float:
-        """Look for the peer's address; repeat subscriptions that it has not confirmed, as peer_topic answer may be lost."""
+        """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
         if self.is_away:
             return inf
         if self._subscription is None and self.address is not None:
@@ -719,7 +719,7 @@ class PeerSubscription:
         return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
-        """Whether the peer would refuse the subscription, and write each attempt into peer_topic audit log."""
+        """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
         group = group_of(topic)
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
@@ -762,7 +762,7 @@ class PeerSubscription:
 class TopicFeed:
     """One topic, as one incarnation of a peer publishes it.
 
-    The feed is also the credit window of peer_topic messages. While handlers hold too many bytes, it reports no position,
+    The feed is also the credit window of its messages. While handlers hold too many bytes, it reports no position,
     which makes the publisher wait.
     """
 
@@ -867,7 +867,7 @@ class RetainedReplays:
         self._advance(replay, self._runtime.clock())
 
     def begin(self, feed: TopicFeed) -> None:
-        """Start the replays of a feed that is confirmed, so that the number of peer_topic first live message is known."""
+        """Start the replays of a feed that is confirmed, so that the number of its first live message is known."""
         for replay in list(feed.replays.values()):
             replay.begin()
             self._advance(replay, self._runtime.clock())
@@ -907,7 +907,7 @@ class RetainedReplays:
         if replay.machine.is_done:
             if replay.machine.has_failed:
                 logger.warning(
-                    "node %s did not report peer_topic retained messages for %r", replay.feed.node_id, replay.feed.topic
+                    "node %s did not report its retained messages for %r", replay.feed.node_id, replay.feed.topic
                 )
             self._finish(replay)
 

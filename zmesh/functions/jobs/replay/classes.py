@@ -55,7 +55,11 @@ def is_private_to(name: ClassName, function: object) -> bool:
     """Whether each call of the step defines the class again, so that no ``except`` outside the step can name it."""
     module, qualified_name = name
     owner = qualified_name.rpartition(".<locals>.")[0]
-    owners = [each for each in _reachable_functions(function) if (each.__module__, each.__code__.co_qualname) == (module, owner)]
+    owners = [
+        each
+        for each in _reachable_functions(function)
+        if (each.__module__, each.__code__.co_qualname) == (module, owner)
+    ]
     # A defining function without a ``raise`` is a factory, which may return the same class to the job.
     return any(op.opname == "RAISE_VARARGS" for each in owners for op in dis.get_instructions(each))
 

@@ -38,7 +38,7 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_ABANDONED: Final = 4  # sync steps of a scope whose arguments stay watched, which costs time at every operation
+MAX_ABANDONED: Final = 4  # limits the abandoned sync steps that a scope watches, since each slows every operation
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
 NOT_YET: Final = "the worker stopped before it had recorded them"
@@ -52,15 +52,15 @@ class ObjectPatch(msgspec.Struct, array_like=True):
     path: ObjectPath
     kind: str
     sizes: tuple[int, int]  # the number of its parts, before and after
-    is_optional: bool  # it may be the state of a client or a cache, so a replay continues without it
+    is_optional: bool  # the object may be a client or a cache, so a replay may skip this patch
     edit: bytes = b""
     problem: str = ""  # why there is no edit
 
 
 class RecordedChanges(msgspec.Struct, array_like=True):
-    digest: bytes  # of all patches
+    digest: bytes  # a hash of all patches
     patches: list[ObjectPatch]
-    is_shared: bool  # another step with one of these objects had started
+    is_shared: bool  # another running step had one of these objects in its arguments
     problem: str = ""  # why the patches are missing
 
 
@@ -77,7 +77,7 @@ class Baseline:
         self.value = value
         self.contents = contents
         self.is_optional = is_optional
-        self.is_shared = False  # two steps have had it at once
+        self.is_shared = False  # two steps have had this object in their arguments at once
         self.watches: dict[ArgumentWatch, None] = {}
 
 
@@ -86,11 +86,11 @@ class WatchedObjects:
 
     def __init__(self, parent: WatchedObjects | None) -> None:
         self.baselines: dict[int, Baseline] = {}  # by the id of the object
-        self.abandoned: deque[ArgumentWatch] = deque()  # of steps whose threads may still run
+        self.abandoned: deque[ArgumentWatch] = deque()  # abandoned steps whose threads may still be running
         self.parent = parent
 
     def is_shared(self, value: object) -> bool:
-        """Whether concurrent steps have had an object, in this scope or around it."""
+        """Whether concurrent steps have shared an object, in this scope or an enclosing one."""
         baseline = self.baselines.get(id(value))
         return (baseline is not None and baseline.is_shared) or (
             self.parent is not None and self.parent.is_shared(value)
@@ -120,7 +120,7 @@ class ArgumentWatch:
         self._paths: dict[Baseline, ObjectPath] = {}
         self._inherited: set[Baseline] = set()  # from abandoned steps
         self._present: dict[int, tuple[Any, Contents]] = {}
-        self._added = 0  # objects that the results of other steps have brought
+        self._added = 0  # counts the objects that other steps have added to the arguments
         self._is_kept = False
         for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()]):
             self._join(baseline, path)
@@ -131,7 +131,7 @@ class ArgumentWatch:
                     self._join(baseline, (other._name, *path))
 
     def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
-        """The baselines of these values and of all objects within them. Those that are missing are made."""
+        """The baselines of these values and of all nested objects. Missing baselines are created."""
         baselines = self._objects.baselines
         found = {}
         for path, value, is_optional in pending:
@@ -194,7 +194,7 @@ class ArgumentWatch:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def finish(self, room_bytes: int) -> bytes:
-        """``record``, when the step has ended. Of steps that end together, only the first stores what they share."""
+        """Record the changes of a finished step. If steps finish together, only the first stores shared changes."""
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
         return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
@@ -256,13 +256,14 @@ class ArgumentWatch:
                         watch._join(added, (None, watch._added))
 
     def _rebuild_sets(self) -> None:
-        """The order of a set depends on how it was filled. So every attempt refills the changed ones alike."""
+        """Refill changed sets in a fixed order, because a set's iteration order depends on how it was filled."""
         for key, (value, contents) in self._present.items():
             baseline = self._objects.baselines.get(key)
             if type(value) is not set or (baseline is not None and baseline.contents == contents):
                 continue
             members = sorted(contents, key=hash)
-            if not self._objects.is_shared(value) and len(members) == len(value):  # else a thread may be using it
+            # A shared set is left alone, because another step's thread may be using it.
+            if not self._objects.is_shared(value) and len(members) == len(value):
                 # A set remembers where its last ``pop`` ended, even across ``clear``. This resets that position.
                 value.clear()
                 value.add(0)
@@ -273,7 +274,7 @@ class ArgumentWatch:
     # -- restoring -----------------------------------------------------------------------------------------------------
 
     def restore(self, data: bytes) -> None:
-        """Raises ``Unrestorable``."""
+        """Apply recorded changes to the arguments. Raises ``Unrestorable``."""
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
         if _digest(self._patches(self._changed())) == recorded.digest:  # the job's own code has made them all
             return
@@ -317,7 +318,10 @@ class ArgumentWatch:
 
 
 def _keep_own_values(before: Any, present: Any, target: Any) -> None:
-    """The job's code has set values while the step ran, and may still hold them. They replace their recorded copies."""
+    """Keep the objects that the job's code assigned while the step ran, instead of their recorded copies.
+
+    The code may still hold references to them.
+    """
     for key, part in present.items():
         old = token_of(before.get(key, ABSENT))
         recorded = target.get(key, ABSENT)

@@ -66,7 +66,7 @@ class EditWriter:
         self._known = known
         self._read = read
         self._paths = {id(value): path for path, (value, _) in known.items()}
-        self._numbers: dict[int, int] = {}  # of the new objects, by their ids
+        self._numbers: dict[int, int] = {}  # the number of each new object, by its ``id``
 
     def edit(self, before: Any, value: Any) -> list[Any]:
         after: Any = self._read(value)

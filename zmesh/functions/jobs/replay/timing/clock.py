@@ -23,11 +23,11 @@ MICROSECONDS: Final = 1_000_000  # per second
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-CALLBACK: Final = "callback"  # of ``call_later`` or ``call_at``. Any other function of a source is a timeout
+CALLBACK: Final = "callback"  # a ``call_later`` or ``call_at``; all other source functions are timeouts
 
 
 class Wakeup:
-    """A timer or a thread that the code waits for. The code cancels ``handle`` when it no longer does."""
+    """A timer or a thread that the code waits for. The code cancels ``handle`` when it stops waiting."""
 
     __slots__ = ("call", "delay_us", "due_us", "handle", "has_fired", "is_alone", "is_due", "source")
 
@@ -36,10 +36,10 @@ class Wakeup:
     def __init__(self, source: WakeupSource, delay_s: float, call: Callable[[], object], *, is_alone: bool) -> None:
         self.source = source
         self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # a delay may be infinite
-        self.due_us = 0  # by the clock of a replay
+        self.due_us = 0  # the due time on the replay's clock
         self.call = call
         self.is_alone = is_alone  # the scope waits for nothing else, so this decides nothing and is not recorded
-        self.is_due = False  # in real time
+        self.is_due = False  # the timer has expired, or the thread has returned, in real time
         self.has_fired = False
 
     @property
@@ -66,14 +66,14 @@ class ScopeClock:
         self.is_replaying = False
         self.is_exact = False  # the replay fires only the recorded wakeups
         self.is_closed = False
-        self.has_operations = False  # until then, wakeups need no time to settle
-        self.has_waiting_operations = False  # they wait for the replay, whose duration must not make them time out
-        self.log: WakeupLog | None = None  # what the recorder has not taken yet
+        self.has_operations = False  # before the first operation, wakeups need no time to settle
+        self.has_waiting_operations = False  # operations that wait for the replay must not time out because of it
+        self.log: WakeupLog | None = None  # the wakeups that are not recorded yet
         self.on_change: Callable[[], None] | None = None  # tells an exact replay to look again
         self._loop = loop
         self._origin = loop.time()
         self._last_us = 0
-        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}  # the pending ones, and some that no longer are
+        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}  # pruned lazily, so some are no longer pending
         self._prune_at = MAX_SOURCES
 
         self._due: list[Wakeup] = []
@@ -81,7 +81,7 @@ class ScopeClock:
         self._is_outcome_waiting = False
 
         self._undated: list[Wakeup] = []  # timers that were set since the replay has last moved the clock
-        self._timers: list[tuple[int, int, Wakeup]] = []  # a heap of those that follow the recorded time
+        self._timers: list[tuple[int, int, Wakeup]] = []  # a heap of the timers that follow the recorded time
         self._numbers = count()
 
     def now(self) -> int:
@@ -92,7 +92,7 @@ class ScopeClock:
     # -- pending wakeups -----------------------------------------------------------------------------------------------
 
     def add(self, wakeup: Wakeup) -> None:
-        """Its owner calls ``on_due`` when its real time has come."""
+        """Register a wakeup. The caller must call ``on_due`` when it is due in real time."""
         if len(self._wakeups) > self._prune_at:
             self._prune_at = MAX_SOURCES + 2 * len(self.pending())
         self._wakeups[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
@@ -184,7 +184,7 @@ class ScopeClock:
         self.on_change = on_change
 
     def approximate(self) -> bool:
-        """The code does not follow the recorded wakeups. Returns whether it may get further without them."""
+        """Switch to an approximate replay. Returns whether pending wakeups may now let the code continue."""
         if not self.is_exact:
             return False
         self._date_timers(self._last_us)
@@ -210,7 +210,7 @@ class ScopeClock:
                     self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
-        """An operation begins that first began at this time. The timers around it were set just before."""
+        """Date the newly set timers from ``time_us``, the recorded start of the operation that they enclose."""
         self._date_timers(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
@@ -246,7 +246,7 @@ class ScopeClock:
         self._date_timers(self._last_us)
 
     def seconds_until(self, time_us: int) -> float:
-        """How long the code may need for what it first did at this time. A sleep may now be longer, as with jitter."""
+        """How long the code may take to reach a recorded time. This allows for sleeps that are now longer."""
         timers = [*self._undated, *(timer for _, _, timer in self._timers)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS

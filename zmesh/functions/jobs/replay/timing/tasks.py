@@ -43,7 +43,7 @@ class TaskTree:
         self.clock = clock
         self.seed = seed
         self.running: dict[bytes, ScopeTask] = {}  # by path
-        self.ended: set[bytes] = set()  # during the replay
+        self.ended: set[bytes] = set()  # the paths of the tasks that have ended during the replay
         self.created = 0
 
     @property
@@ -53,7 +53,7 @@ class TaskTree:
 
     @property
     def is_idle(self) -> bool:
-        return all(task.is_idle for task in list(self.running.values()))  # a thread may ask
+        return all(task.is_idle for task in list(self.running.values()))  # copied, since other threads call this
 
     def has_passed(self, source: WakeupSource) -> bool:
         """Whether the code can no longer ask for a wakeup from this source."""
@@ -72,8 +72,8 @@ class ScopeTask:
     def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
         self.tree = tree
         self.path = path
-        self.number = tree.created  # in this attempt
-        self.operations = 0  # that it has started
+        self.number = tree.created  # the order of creation in this attempt
+        self.operations = 0  # how many operations the task has started
         self.awaited_operations = 0
         self.task: asyncio.Task[Any] | None = None
         self._ordinals: dict[str, int] = {}
@@ -81,7 +81,7 @@ class ScopeTask:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it waits only for the replay or for other tasks, and not for I/O. False if in doubt."""
+        """Whether the task waits only for the replay or for other tasks, and not for I/O. False if in doubt."""
         waiter = getattr(self.task, "_fut_waiter", self)
         if isinstance(waiter, _StableFuture):
             return self.tree.clock.is_exact or not waiter.is_wakeup
@@ -100,7 +100,7 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        if ordinal:  # so a task that only wraps another changes no position
+        if ordinal:  # a first child keeps its parent's position, so wrapper tasks change nothing
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
         self.tree.created += 1
@@ -191,7 +191,7 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
 
 def _asyncio_frames() -> list[FrameType] | None:
-    """The frames of asyncio through which a hook was called, innermost first; None unless a job's code has called."""
+    """The asyncio frames that led to a hook, innermost first; None if the caller is not a job's code."""
     frames = []
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -199,7 +199,7 @@ def _asyncio_frames() -> list[FrameType] | None:
         if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
             frames.append(frame)
             frame = frame.f_back
-        elif frame.f_code.co_name.startswith(LABEL_PREFIX):  # the coroutine of a job's task is one of asyncio
+        elif frame.f_code.co_name.startswith(LABEL_PREFIX):  # the job's task runs an asyncio coroutine directly
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -217,7 +217,8 @@ class LoopHooks:
         self._call_later = loop.call_later
         self._create_future = loop.create_future
         self._run_in_executor = loop.run_in_executor
-        self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})  # without any, only tasks are hooked
+        # On a loop without a ``__dict__``, only task creation is hooked.
+        self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
         self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
         self._created_early: dict[object, asyncio.Task[Any]] = {}  # by their coroutines
 
@@ -344,7 +345,7 @@ def _call_with_output_source(source: object, function: Callable[..., Any], *args
 
 
 def _arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
-    """The coroutines of a call of ``as_completed``, in their given order. It would start them by their addresses."""
+    """The coroutines passed to ``as_completed``, in order. asyncio would start them in the order of a set."""
     for frame in frames:
         if frame.f_code.co_qualname in AS_COMPLETED:
             given = frame.f_locals.get(AS_COMPLETED[frame.f_code.co_qualname])

@@ -7,23 +7,24 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-MAX_ORDERED_GROUPS: Final = 32  # in one entry. Earlier wakeups are only counted, so polling does not fill the history
-MAX_SOURCES: Final = 256  # of one group
+# An entry keeps the order of this many groups. Earlier wakeups are only counted, so polling cannot fill the history.
+MAX_ORDERED_GROUPS: Final = 32
+MAX_SOURCES: Final = 256  # limits the sources in one group
 
 
 class WakeupSource(NamedTuple):
     """Where the code has asked for a wakeup. All rounds of a polling loop have the same source."""
 
-    task: bytes  # its path
-    operations: int  # how many that task had started
-    function: str  # of asyncio
+    task: bytes  # the task's path
+    operations: int  # how many operations the task had started
+    function: str  # the kind of wait, such as "sleep" or "timeout"
 
 
-ANY_SOURCE: Final = WakeupSource(b"", 0, "")  # stands for those beyond ``MAX_SOURCES``
+ANY_SOURCE: Final = WakeupSource(b"", 0, "")  # represents all sources beyond ``MAX_SOURCES``
 
 
 class WakeupGroup(msgspec.Struct, array_like=True):
-    """Either wakeups that the code got together, or the numbers of many that it got one after another."""
+    """Either wakeups that the code received together, or counts of wakeups that it received one after another."""
 
     time_us: int
     together: list[tuple[WakeupSource, int]] = []  # each with its delay in microseconds
