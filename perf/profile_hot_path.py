@@ -30,9 +30,10 @@ from zmesh.base.process.timers import Timers
 from zmesh.base.statistics import Counters
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.losses import Losses
+from zmesh.messaging.mailboxes.backlog import BufferedBytes, MailboxLimits
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import EagerStarter
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, BufferedBytes, Mailbox, MailboxLimits, RunningHandlers
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.protocol.frames import ControlMessage, Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession

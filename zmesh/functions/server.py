@@ -26,8 +26,16 @@ from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
-from zmesh.messaging.mailboxes.handlers import EARLY_S, is_coroutine_function, is_resumable, resumable
-from zmesh.messaging.mailboxes.mailbox import DeferredReply, Mailbox, OnDone, RunningHandler
+from zmesh.messaging.mailboxes.handlers import (
+    EARLY_S,
+    DeferredReply,
+    OnDone,
+    RunningHandler,
+    is_coroutine_function,
+    is_resumable,
+    resumable,
+)
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots

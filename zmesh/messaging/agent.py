@@ -551,7 +551,7 @@ class Agent:
         self._thread.check()
         if self._tracing.is_on:
             self._tracing.read(None)
-        message = await self._mailbox.next_message()
+        message = await self._mailbox.reader.next_message()
         if message is None:
             raise StopAsyncIteration
         if self._tracing.is_on:
@@ -780,7 +780,7 @@ class AgentManager:
         self.groups.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)
         mailbox.close()
-        mailbox.fail_unanswered()
+        mailbox.reader.fail_unanswered()
         self.announce(agent_id)
         await self.recipients.forget(agent, groups)
         await self.health.forget(agent_id)
@@ -1242,7 +1242,7 @@ class AgentManager:
                 f"{message!r:.200} is not a pending request of agent {agent.agent_id}: the agent has not received it, "
                 "or has already replied"
             )
-        rest = mailbox.reply(message, data)
+        rest = mailbox.reader.reply(message, data)
         if rest is not None:
             await rest
 

@@ -999,6 +999,9 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     The private fields say where the message came from and how to answer it. What all messages of a session have in
     common is in one shared ``Origin``, which keeps each message cheap to create.
+
+    The fields are private to zmesh, not to this module: mailboxes use them directly, to save calls for each message.
+    Do not rename or alias them. If a message is an argument of a job's step, the stored history depends on their names.
     """
 
     _origin: Origin | None = None
@@ -1059,6 +1062,12 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
     @property
     def trace_headers(self) -> dict[str, str]:
         return {} if self._trace is None else self._trace.copy()  # other messages have the same
+
+    def open_stream_state(self) -> StreamState:
+        """Internal. Return the request's stream state, which is created on first use."""
+        if self._stream_state is None:
+            self._stream_state = StreamState()
+        return self._stream_state
 
     def __reduce__(self) -> tuple[type[AgentMessage], tuple[object, ...]]:
         fields = (getattr(self, name) for name in AgentMessage.__struct_fields__)

@@ -97,7 +97,7 @@ class LocalTopics:
                 yield reader.batch_from(message, is_alone=is_on_demand or message.is_durable)
                 if message.is_durable:
                     yield EventBatch()
-                    mailbox.reply(message, b"")
+                    mailbox.reader.reply(message, b"")
                     for _ in range(ACKNOWLEDGEMENT_BATCHES - 1):
                         yield EventBatch()
         finally:
@@ -143,7 +143,7 @@ class MailboxReader:
         while True:
             if not self._mailbox.backlog:
                 self._taken = self._mailbox.delivered
-            message = await self._mailbox.next_message()
+            message = await self._mailbox.reader.next_message()
             self._taken += 1
             if message is None or message.group is not None:
                 return cast("ReceivedMessage | None", message)

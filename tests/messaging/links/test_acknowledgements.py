@@ -8,7 +8,7 @@ from tests.messaging.links.test_link import Bench
 from tests.support.meshes import simulated
 from zmesh.base.limits import KIB, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
-from zmesh.messaging.mailboxes.mailbox import BUFFERED_WINDOWS
+from zmesh.messaging.mailboxes.backlog import BUFFERED_WINDOWS
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, encode
 
 STEP_S = 0.0001

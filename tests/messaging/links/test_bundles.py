@@ -42,7 +42,7 @@ class Pair:
 
     async def read(self, to: int = 8) -> list[bytes]:
         mailbox = self.mailboxes[to]
-        messages = [await mailbox.next_message() for _ in range(mailbox.queued)]
+        messages = [await mailbox.reader.next_message() for _ in range(mailbox.queued)]
         return [message.payload for message in messages if message is not None]
 
     async def send(self, count: int, to: int = 8) -> None:

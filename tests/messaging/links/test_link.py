@@ -123,7 +123,7 @@ def test_a_link_that_is_closed_and_recreated_still_knows_what_has_come() -> None
         bench.plane.links.close("b", "it could not be reached for long")
         bench.receive(1, b"first")  # node "b" has no acknowledgement, and its session continues
         bench.receive(2, b"second")
-        messages = [await mailbox.next_message() for _ in range(mailbox.queued)]
+        messages = [await mailbox.reader.next_message() for _ in range(mailbox.queued)]
         assert [message.payload for message in messages if message is not None] == [b"first", b"second"]
         assert bench.plane.runtime.statistics.dropped_duplicate == 1
 

@@ -112,7 +112,7 @@ class Bench:
 
     async def read(self, count: int) -> None:
         while count and self.is_read and self.mailbox.queued:
-            reading = asyncio.ensure_future(self.mailbox.next_message())
+            reading = asyncio.ensure_future(self.mailbox.reader.next_message())
             for _ in range(3):
                 await asyncio.sleep(0)
             count -= 1
@@ -206,7 +206,7 @@ def test_the_oldest_that_is_dropped_is_one_that_waits(is_read: bool) -> None:
 def test_each_message_wakes_a_reader_even_if_they_come_together() -> None:
     async def steps() -> None:
         async with Bench(Overflow.BLOCK, is_read=True) as bench:
-            readers = [asyncio.ensure_future(bench.mailbox.next_message()) for _ in range(2)]
+            readers = [asyncio.ensure_future(bench.mailbox.reader.next_message()) for _ in range(2)]
             await asyncio.sleep(0)
             await bench.deliver(0, [RETURNS, RETURNS])
             await until(lambda: all(reader.done() for reader in readers), "both have a message", 5.0)
@@ -217,7 +217,7 @@ def test_each_message_wakes_a_reader_even_if_they_come_together() -> None:
 def test_what_a_reader_was_woken_for_goes_to_the_next_if_it_is_cancelled() -> None:
     async def steps() -> None:
         async with Bench(Overflow.BLOCK, is_read=True) as bench:
-            first, second = (asyncio.ensure_future(bench.mailbox.next_message()) for _ in range(2))
+            first, second = (asyncio.ensure_future(bench.mailbox.reader.next_message()) for _ in range(2))
             await asyncio.sleep(0)
             delivering = asyncio.ensure_future(bench.deliver(0, [RETURNS]))
             for _ in range(2):  # now the first one has been woken, and has not gone on

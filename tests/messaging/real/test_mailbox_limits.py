@@ -12,8 +12,8 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, read, until
 from zmesh import LossCause, MessageState, Overflow
+from zmesh.messaging.mailboxes.backlog import BufferedBytes
 from zmesh.messaging.mailboxes.handlers import Handler
-from zmesh.messaging.mailboxes.mailbox import BufferedBytes
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure
 from zmesh.testing import inspect_node
 

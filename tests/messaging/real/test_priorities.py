@@ -11,7 +11,7 @@ import pytest
 
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, always_batch, in_loop, link_of, until
-from zmesh.messaging.mailboxes.mailbox import BufferedBytes
+from zmesh.messaging.mailboxes.backlog import BufferedBytes
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure
 from zmesh.testing import inspect_node
 
@@ -55,7 +55,7 @@ async def full(mesh: Mesh, waiting: int = 2000) -> AsyncIterator[Full]:
     with pytest.MonkeyPatch.context() as patch:
         # The mailbox has no limit, and its messages use credit: it is the link's window that is full.
         patch.setattr(
-            "zmesh.messaging.mailboxes.mailbox.MailboxBackpressure", lambda *_: MailboxBackpressure(1 << 40, 1 << 40)
+            "zmesh.messaging.mailboxes.backlog.MailboxBackpressure", lambda *_: MailboxBackpressure(1 << 40, 1 << 40)
         )
         patch.setattr(BufferedBytes, "reserve", lambda *_: False)
         seven, nine = await agents(a, b)

@@ -257,7 +257,7 @@ class ConflatingSubscriber:
             self._passed_over = 0
             return True
         if self._passed_over < MAX_PASSED_OVER:
-            self._mailbox.call_when_ready(self._on_mailbox_ready)
+            self._mailbox.backlog.call_when_ready(self._on_mailbox_ready)
         return self._passed_over >= MAX_PASSED_OVER
 
     def _on_mailbox_ready(self) -> None:

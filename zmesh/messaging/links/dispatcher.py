@@ -1,6 +1,6 @@
-"""The dispatcher of all incoming records, from peers and from this node itself: each goes to the receiver of its kind.
+"""Passes each incoming record, from a peer or from this node itself, to the component that handles its kind.
 
-A receiver knows the sender of a record: ``outbox.origin.node_id`` is the name that the sender's key belongs to.
+Components can trust ``outbox.origin.node_id`` as the record's sender, because the connection has authenticated it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SessionKeyCache
 
-# Looked up once: they are on the hot path.
+# These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
@@ -51,10 +51,10 @@ STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
 
-# Processes a record group from an outbox. The third argument is the credit, in bytes, that each record has used.
-# Returns how many of the records still hold their credit, which the ``CreditWindow`` gets back later.
+# A record receiver processes one record group. Its third argument is the credit that each record uses, in bytes. It
+# returns how many of the records still hold their credit, and later releases that credit to the ``CreditWindow``.
 RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
-# Processes the named node's control messages about topics, and the published frames that it sends again.
+# A topic control receiver gets a peer's node id, its topic control messages, and the published frames that it resends.
 TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
 
 
@@ -72,7 +72,7 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self.requests = requests
         self.full_mailboxes = FullMailboxes()
-        # Called with a node, an error, and the record number below which its replies are lost (None: all of them).
+        # These callbacks get a node id, an error, and the record number below which replies are lost, or None for all.
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
@@ -80,7 +80,7 @@ class RecordDispatcher:
         self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
         self._interleaved = InterleavedDelivery(runtime, mailboxes, self.deliver)
         self.delivery_status = DeliveryStatus(runtime, mailboxes, self._access_check)
-        self._receivers: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)  # by kind
+        self._receivers_by_kind: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
         self._topic_controls: TopicControlReceiver | None = None
         self.register(requests.receive_items, Kind.ITEM, Kind.PROGRESS)
@@ -116,7 +116,7 @@ class RecordDispatcher:
                 held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 if held:
                     return held
-            return self._receivers[kind](outbox, record_group, credit_bytes, credit_window)
+            return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
         if (
             outbox.origin.node_id,
             record_group.from_agent,
@@ -137,8 +137,9 @@ class RecordDispatcher:
         credit_window: CreditWindow,
     ) -> int:
         kind = record_group.kind
-        if kind > REQUEST and kind in ABOUT_REQUESTS:  # these records have waited behind their requests
-            return self._receivers[kind](outbox, record_group, credit_bytes, credit_window)
+        # The access check has delayed these CANCEL, CREDIT or WATCH records, to keep them behind their requests.
+        if kind > REQUEST and kind in ABOUT_REQUESTS:
+            return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
         mailbox = self.mailboxes.get(record_group.to_agent)
         origin = outbox.origin
         length = len(record_group.payloads)
@@ -212,7 +213,7 @@ class RecordDispatcher:
     def _drop(
         self, _outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        # Durable messages for a node that keeps none: their sender still has them.
+        # A node without durable messaging drops durable messages. They are not lost, because the sender keeps them.
         if record_group.kind <= Kind.DURABLE_ACK:
             self._runtime.statistics.dropped_posted += len(record_group.payloads)
         return 0
@@ -222,7 +223,7 @@ class RecordDispatcher:
     def register(self, receive: RecordReceiver, *kinds: Kind) -> None:
         """Send records of these kinds to a component: durable messages, broadcast trees, shared state."""
         for kind in kinds:
-            self._receivers[kind] = receive
+            self._receivers_by_kind[kind] = receive
 
     def unregister(self, *kinds: Kind) -> None:
         """Drop records of these kinds from now on."""
@@ -233,7 +234,7 @@ class RecordDispatcher:
         self._control_receivers[kind] = receive
 
     def register_topic_controls(self, receive: TopicControlReceiver) -> None:
-        """Send the control messages of peers about topics to the groups of this node."""
+        """Set the component that receives the topic control messages of peers."""
         self._topic_controls = receive
 
     # -- the end of a session ------------------------------------------------------------------------------------------
@@ -247,7 +248,7 @@ class RecordDispatcher:
             callback(outbox.origin.node_id, error, None)
 
     def peer_forgot(self, outbox: Outbox, below: int) -> None:
-        """Stop waiting for answers that the peer has lost with its session: those to the records ``below`` a number."""
+        """Handle a peer that has abandoned its session: requests numbered less than ``below`` will get no answer."""
         reason = (
             f"node {outbox.origin.node_id} closed its session with this node after a long disconnection; the request "
             "may or may not have been processed"

@@ -28,7 +28,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.registry.registry import Registry
 
-# Registered from the start: a reply may arrive that was meant for this node's previous process.
+# All reply types are registered at startup, because a reply to this node's previous process may arrive at any time.
 REPLY_TYPES: Final = (
     ActivityReport,
     AuditReport,
@@ -57,8 +57,8 @@ class _PendingCall(NamedTuple):
     """A request that waits for its reply."""
 
     future: asyncio.Future[Any]
-    record_number: int  # of the request, in the session with the node
-    on_part: Callable[[Any], bool] | None  # only if the reply comes in several parts
+    request_number: int
+    on_part: Callable[[Any], bool] | None
 
 
 class NodeRpc:
@@ -77,7 +77,8 @@ class NodeRpc:
         self._links = plane.links
         self._registry = registry
         self._tickets = count(1)
-        self.pending: dict[tuple[str, type, int], _PendingCall] = {}  # by node, type of the reply, and ticket
+        # The key is the called node's id, the type of the reply, and the ticket.
+        self.pending: dict[tuple[str, type, int], _PendingCall] = {}
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
         plane.dispatcher.on_session_lost.append(self._fail_calls)
@@ -135,9 +136,9 @@ class NodeRpc:
             call.future.set_result(reply)
 
     def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
-        """Fail the calls to a node that has lost its session: all, or those in the records ``below`` a number."""
+        """Fail the calls to a node after a lost session. If ``below`` is set, fail only requests numbered below it."""
         for (called, _, _), call in self.pending.items():
             if called != node_id or call.future.done() or call.on_part is not None:
                 continue
-            if below is None or call.record_number < below:
+            if below is None or call.request_number < below:
                 call.future.set_exception(PeerLost(str(error)))

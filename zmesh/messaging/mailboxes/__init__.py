@@ -5,8 +5,10 @@ callback that has read the frame, and becomes a task only if it suspends. Otherw
 batch waits in a bounded backlog. A message holds credit of its sender until it is handled, and a full mailbox either
 makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 
-- ``mailbox``: ``Mailbox``, its ``Backlog``, and the node's running handlers.
+- ``mailbox``: ``Mailbox``, which calls the handler, and the node's running handlers.
+- ``backlog``: the queue of waiting messages, and its limits.
+- ``reader``: iteration over an agent that has no handler.
 - ``batches``: ``Batch``, and the ``CreditWindow`` that gets its credit back.
 - ``interleaved``: the delivery of record groups whose messages alternate between agents.
-- ``handlers``: eager start of handlers, and the sending of their replies and streams.
+- ``handlers``: eager start of handlers, and the sending of their replies, streams and failures.
 """

@@ -1,8 +1,7 @@
 """Runs handlers, and sends what they return or raise to the requester.
 
 ``EagerStarter`` starts a handler in the callback that has read its message, and makes a task only for one that waits.
-``ResponseSender`` sends answers and streams of items. ``ReadMessages`` and ``UnansweredRequests`` are for agents
-without a handler, which read their messages and answer by ``Agent.reply``.
+``ResponseSender`` sends answers and streams of items, and ``FailureReporter`` reports the messages that have failed.
 """
 
 from __future__ import annotations
@@ -12,21 +11,28 @@ import contextvars
 import inspect
 import logging
 from asyncio.tasks import _enter_task, _leave_task
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.public import exported_from
-from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
+from zmesh.base.statistics import Counters
+from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
+from zmesh.messaging.losses import Losses
+from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
-from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, Kind, encodable, encode_failure
+from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, Kind, RefusalReport, encodable, encode_failure
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.tracing import Tracing
 from zmesh.messaging.validation import check_encoding
+from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
@@ -37,7 +43,6 @@ NOT_RESUMABLE: Final = "NotResumable"  # the error type of a FAILURE from a hand
 CANCELLED = "CancelledError"  # the error type of a handler that was cancelled, for a requester that returns
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
 MAX_ROUTES = 1024  # from one agent to those of one node
-MAX_UNANSWERED: Final = 65_536  # requests that were read and not answered; beyond it, the oldest is forgotten
 CANCEL_GRACE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
 REPLY = Kind.REPLY  # looked up once: it is on the hot path
 ITEM: Final = Kind.ITEM
@@ -243,6 +248,38 @@ class _TaskBody(msgspec.Struct, eq=False):
         raise TypeError("an internal placeholder task of zmesh cannot be awaited")
 
 
+class RunningHandler(msgspec.Struct, eq=False):
+    """The state of the handler that is being called. A batch reuses one instance until a handler suspends."""
+
+    reply_to: Outbox | None
+    message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can suspend
+    # ``task`` is set when the handler suspends, and ``key`` when ``RunningHandlers`` indexes the handler.
+    task: asyncio.Task[Any] | DeferredReply | None = None
+    key: tuple[Origin | None, int] | None = None
+    is_buffered: bool = False  # The message's credit was returned early.
+    is_given_up: bool = False  # zmesh has cancelled the task.
+    reason: str = ""  # The requester gets this reason for the cancellation.
+    # If the requester's session is over, no answer may be sent, because it would be matched with another request.
+    is_orphan: bool = False
+    is_refused: bool = False  # The policy no longer allows the request.
+
+
+class DeferredReply(Protocol):
+    """A reply that is computed outside the event loop. It takes the place of a handler's task."""
+
+    def cancel(self) -> None:
+        """Finish by the next tick of the loop, so that ``result`` raises ``CancelledError``. Does nothing if done."""
+
+    def result(self) -> bytes | Awaitable[bytes]:
+        """Return or raise what the handler would have. It is called once, when the reply is done."""
+
+
+OnDone = Callable[[RunningHandler, DeferredReply], None]
+# A deferring handler handles ``RunningHandler.message`` in the given context. If it returns a ``DeferredReply``, it
+# must call ``OnDone`` exactly once, in a later callback of the event loop.
+DeferringHandler = Callable[[RunningHandler, contextvars.Context, OnDone], bytes | DeferredReply]
+
+
 class ResponseSender:
     """Sends the answers of one agent."""
 
@@ -355,9 +392,7 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
     bytes are a stream of one item, None is one without items. In any case the generator is closed, and its
     ``finally`` has run. Raises what the generator raises, ``TypeError``, ``MessageTooLarge`` and ``PeerLost``.
     """
-    stream_state = message._stream_state
-    if stream_state is None:
-        stream_state = message._stream_state = StreamState()
+    stream_state = message.open_stream_state()
     route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0, message.priority)
     source = stream_state.source
     number = message._number
@@ -426,138 +461,6 @@ def _checked(item: object, max_bytes: int) -> bytes:
     return data
 
 
-class ReadMessages:
-    """The durable message that each task has read last while it iterates over an agent.
-
-    The message is done when the task asks for the next one, or has ended.
-    """
-
-    def __init__(
-        self,
-        reply: Callable[[ReceivedMessage, bytes], object],
-        fail: Callable[[Outbox, ReceivedMessage, str, str], object],
-    ) -> None:
-        """``reply`` gets messages that their reader has not answered itself, ``fail`` those whose reader has failed."""
-        self._reply = reply
-        self._fail = fail
-        self._open: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
-        self._followed: dict[asyncio.Task[Any], None] = {}  # tasks that still worked when another one asked
-
-    def begin(self, message: ReceivedMessage) -> None:
-        """Record that the current task has read this message."""
-        self._open[asyncio.current_task()] = message
-
-    def finish(self) -> None:
-        """Finish the last message of the current task, which asks for another, and those of tasks that have ended.
-
-        (``asyncio.wait_for(anext(agent), 1)`` makes a task for each message.)
-        """
-        if not self._open:
-            return
-        current = asyncio.current_task()
-        for task in list(self._open):
-            if task is current or (task is not None and task.done()):
-                self._end(task)
-            elif task is not None and task not in self._followed:
-                self._followed[task] = None
-                task.add_done_callback(self._task_ended)
-
-    def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        """Finish the message of a reader's task that has ended. After a cancellation, the next ``finish`` does it."""
-        del self._followed[task]
-        if not task.cancelled():
-            self._end(task)
-
-    def _end(self, task: asyncio.Task[Any] | None) -> None:
-        message = self._open.pop(task, None)
-        if message is None or message._reply_to is None:
-            return
-        error = _error_of(task)
-        if error is None:
-            self._reply(message, b"")
-            return
-        outbox = message._reply_to
-        message._reply_to = None
-        logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
-        self._fail(outbox, message, *describe_error(error))
-
-    def take_all(self) -> list[ReceivedMessage]:
-        """Take the messages that are not done, because the agent is closed."""
-        unfinished = self._open
-        self._open = {}
-        return [message for message in unfinished.values() if message._reply_to is not None]
-
-
-def _error_of(task: asyncio.Task[Any] | None) -> BaseException | None:
-    """The exception that has ended a task, if one has."""
-    if task is None or not task.done():
-        return None
-    return asyncio.CancelledError() if task.cancelled() else task.exception()
-
-
-class UnansweredRequests:
-    """Requests that were read and not answered yet, so that their readers can see when the requester gives up."""
-
-    def __init__(self) -> None:
-        self._open: dict[tuple[Origin | None, int], ReceivedMessage] = {}
-        self._answering: dict[tuple[Origin | None, int], asyncio.Future[None]] = {}  # streams
-
-    def begin(self, message: ReceivedMessage) -> None:
-        """Add a request that has been read."""
-        if len(self._open) >= MAX_UNANSWERED:
-            del self._open[next(iter(self._open))]
-        self._open[message._origin, message._number] = message
-
-    def end(self, message: ReceivedMessage) -> None:
-        """Remove a request that is answered."""
-        self._open.pop((message._origin, message._number), None)
-
-    def take_all(self) -> list[ReceivedMessage]:
-        """Remove and return all that nobody is answering."""
-        left = [message for key, message in self._open.items() if key not in self._answering]
-        self._open.clear()
-        return left
-
-    async def until_ended(self, message: ReceivedMessage, answering: Coroutine[Any, Any, None]) -> None:
-        """Send a stream as the answer. If the requester gives up, ``answering`` is cancelled."""
-        key = (message._origin, message._number)
-        self._answering[key] = asyncio.ensure_future(answering)
-        try:
-            await self._answering[key]
-        except asyncio.CancelledError:
-            self._answering[key].cancel()
-            if not message._is_cancelled:
-                raise
-        finally:
-            del self._answering[key]
-            self.end(message)
-
-    def cancel(self, outbox: Outbox, numbers: Iterable[int]) -> list[ReceivedMessage]:
-        """Mark requests that were given up, and stop the streams that answer them. Returns those that were open."""
-        given_up = []
-        for number in numbers:
-            message = self._open.pop((outbox.origin, number), None)
-            if message is not None:
-                message._is_cancelled = True
-                given_up.append(message)
-            if (answering := self._answering.get((outbox.origin, number))) is not None:
-                answering.cancel()
-        return given_up
-
-    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """The options of a request that was read; None for any other."""
-        message = self._open.get((outbox.origin, number))
-        if message is None:
-            return None
-        if message._stream_state is None:
-            message._stream_state = StreamState()
-        return message._stream_state
-
-    def abandon(self, outbox: Outbox) -> None:
-        """Cancel all requests that came over ``outbox``."""
-        self.cancel(outbox, [number for origin, number in self._open if origin is outbox.origin])
-
-
 MAX_RECENT_ERRORS: Final = 3
 # A requester gives up at its own deadline, and may say so a moment before the deadline has come on this node.
 EARLY_S: Final = 0.05
@@ -592,3 +495,152 @@ class AgentFailures:
         self.errors[error] = self._wall_ms()
         if len(self.errors) > MAX_RECENT_ERRORS:
             del self.errors[next(iter(self.errors))]
+
+
+class FailureReporter:
+    """Reports one agent's failed and dropped messages: in the statistics, in the loss log, and to their requesters."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        answers: ResponseSender,
+        statistics: Counters,
+        losses: Losses,
+        tracing: Tracing,
+        failures: AgentFailures,
+        *,
+        handler: Handler | None,
+    ) -> None:
+        self._agent_id = agent_id
+        self._handler = handler
+        self._is_resumable = is_resumable(handler)
+        self._failures = failures
+        self._answers = answers
+        self._statistics = statistics
+        self._losses = losses
+        self._tracing = tracing
+
+    def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
+        if self._tracing.is_on:
+            self._tracing.failed(error)
+        expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)
+        if batch.reply_to is not None and expected is not None:
+            self._answers.failure(batch.reply_to, message, *expected)
+            return
+        self._statistics.handlers_failed += 1
+        if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
+            logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)
+            return
+        self._failures.raised(*describe_error(error))
+        if isinstance(error, HandledElsewhere):
+            logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
+        else:
+            logger.error("%s raised an exception (%s)", handler_name(self._handler), for_log(message), exc_info=error)
+        if batch.reply_to is not None:
+            self._answers.failure(batch.reply_to, message, *describe_error(error))
+        elif not batch.is_durable:
+            self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
+
+    def cancelled(self, batch: Batch, message: ReceivedMessage, work: RunningHandler) -> None:
+        """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.
+
+        A node that leaves reports nothing to requesters: they see it leave, and may ask another agent. A durable
+        message is handed out again from the journal.
+        """
+        self._statistics.handlers_cancelled += 1
+        if batch.reply_to is None:
+            self._lose(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
+        self._failures.given_up(message._deadline)
+        self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
+
+    def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
+        """Whether to handle this request. If not, record the loss and send the requester the reason."""
+        deadline = message._deadline = batch.deadline
+        if deadline is not None and now > deadline:
+            # A request that is no longer wanted was already counted when it was cancelled.
+            self._failures.given_up(deadline, int(batch.is_wanted(message)))
+            self._lose(
+                LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
+            )
+            return False
+        if batch.stream_state is not None:
+            message._stream_state = batch.stream_state.pop(message._number, None)
+        if message._offset and not self._is_resumable:
+            self._refuse_request(
+                message, batch.reply_to, NOT_RESUMABLE, "the handler cannot resume a stream from an offset"
+            )
+            return False
+        if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
+            return True
+        self._lose(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
+        self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
+        return False
+
+    def expired(self, batch: Batch) -> int:
+        """Drop a batch whose ttl has run out. Returns how many messages it had."""
+        left = batch.left
+        batch.left = 0
+        if left:
+            messages = list(batch.messages)
+            if batch.reply_to is not None:
+                self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
+            self._lose(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
+        return left
+
+    def in_time(
+        self, messages: Iterator[ReceivedMessage], deadline: float, clock: Callable[[], float]
+    ) -> Iterator[ReceivedMessage]:
+        """Yield the messages, checking the deadline just before each. Expired messages are recorded as lost."""
+        for message in messages:
+            if clock() > deadline:
+                self._lose(LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler")
+            else:
+                yield message
+
+    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
+        """Report dropped messages to their requesters, and with ``notifies_sender`` to other senders too."""
+        if not messages:
+            return
+        text = f"the mailbox of agent {self._agent_id} was full"
+        self._lose(LossCause.OVERFLOW, messages, text)
+        for message in messages:
+            self._refuse_request(message, batch.reply_to, MAILBOX_FULL, text)
+        outbox = batch.origin.outbox if batch.origin is not None else None
+        if notifies_sender and batch.reply_to is None and outbox is not None and outbox.closed is None:
+            outbox.send_control(RefusalReport(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
+
+    def closed(self, batch: Batch) -> int:
+        """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
+        rest = list(batch.messages)
+        reply_to = batch.reply_to
+        if rest and not batch.is_durable:
+            self._lose(LossCause.AGENT_CLOSED, rest, "the agent was closed while the message was in its mailbox")
+        for message in rest:
+            self.report_closed(message, reply_to)
+        return len(rest)
+
+    def refused(self, batch: Batch) -> int:
+        """Report a batch that the policy no longer allows. Returns how many messages it had."""
+        rest = list(batch.messages)
+        who = rest[0].sender_node or ""
+        group = rest[0].group
+        text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
+        if not batch.is_durable:  # A durable message returns to the journal, and is authorized again.
+            self._lose(LossCause.REFUSED, rest, text)
+        for message in rest:
+            self._refuse_request(message, batch.reply_to, REFUSED, text)
+        return len(rest)
+
+    def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
+        text = f"agent {self._agent_id} was closed before it handled the request"
+        self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
+
+    def _refuse_request(
+        self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str | None
+    ) -> None:
+        """Answer a request with an error. Does nothing for other messages, or without a text."""
+        if reply_to is not None and text:
+            self._answers.failure(reply_to, message, error_type, text)
+
+    def _lose(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
+        self._losses.record_received(cause, messages, self._agent_id, detail)

@@ -1,8 +1,8 @@
 """An agent's mailbox: the messages for its handler, or for tasks that iterate over the agent.
 
 ``Mailbox.deliver`` starts a handler for each message at once. What a handler returns to a request is its answer.
-Messages that cannot be handled yet wait in the ``Backlog``. ``RunningHandlers`` tracks the handlers of the whole node
-that wait for something, so that they can be cancelled.
+Messages that cannot be handled yet wait in the ``Backlog``. ``RunningHandlers`` tracks the suspended handlers of the
+whole node, so that they can be cancelled.
 """
 
 from __future__ import annotations
@@ -11,87 +11,69 @@ import asyncio
 import inspect
 import logging
 import sys
-from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol
-
-import msgspec
+from typing import Any, Final
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
-from zmesh.base.model import AgentMessage, Overflow
+from zmesh.base.limits import ATTACHMENT_BYTES
+from zmesh.base.model import Overflow
 from zmesh.base.process.timers import Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
-from zmesh.errors import HandledElsewhere, PeerLost
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow, WaitingBatches
+from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
 from zmesh.messaging.mailboxes.handlers import (
-    CANCELLED,
-    NOT_RESUMABLE,
     AgentFailures,
-    Answer,
+    DeferredReply,
+    DeferringHandler,
     EagerStarter,
+    FailureReporter,
     Handler,
-    ReadMessages,
     ResponseSender,
-    UnansweredRequests,
+    RunningHandler,
     check_no_answer,
-    describe_error,
-    describe_expected,
     for_log,
     handler_name,
     is_coroutine_function,
-    is_resumable,
     is_streamed,
     joined_items,
 )
+from zmesh.messaging.mailboxes.reader import MailboxReader
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
-from zmesh.messaging.pending_requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
-from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
-from zmesh.messaging.protocol.frames import (
-    AllowanceUpdate,
-    Kind,
-    RecordGroup,
-    RefusalReport,
-    decode_credit,
-    decode_watch,
-)
-from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.protocol.backpressure import PriorityQueue
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
-from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
-from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.handlers")
 CANCEL: Final = Kind.CANCEL
 CREDIT: Final = Kind.CREDIT
-MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
-DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
-BUFFERED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
-# Handlers that begin to wait in one tick of the loop. Those with short waits then end before the next ones begin. A
+MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
+DEFAULT_LIMIT: Final = 10_000  # This counts messages. Most mailboxes reach their limit in bytes first.
+# At most this many handlers suspend in one tick of the loop, so that handlers with short waits end before more start. A
 # thousand at once would outlive the garbage collector's young generations, which doubles their cost.
 STARTS_PER_TICK: Final = 48
-START_S: Final = 20e-6  # about the time to start one
-BLOCK = Overflow.BLOCK
-DROP_OLDEST = Overflow.DROP_OLDEST
-FAIL = Overflow.FAIL
+HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
+# Wait this long for an unknown sender's registry record. Heartbeats bring it within 1 s, or 3 s in a large mesh.
+UNKNOWN_S: Final = 5.0
+RECHECK_POLICY_S: Final = 0.25
+SWEEP_INTERVAL_S: Final = 0.1
+# An agent is reported as stuck if messages are queued and none of its handlers returns for this long.
+STUCK_S: Final = 30.0
 
 
 class Mailbox:
     """The messages of one agent on this node, and the execution of its handler.
 
     In the usual case nothing is queued: ``deliver`` calls the handler for each message of a batch in one coroutine. A
-    handler that suspends keeps that coroutine as its task, and a new one continues the batch. Once the concurrency
-    limit is reached, or the credit is scarce, the rest goes to the ``Backlog``. An agent without a handler reads the
-    backlog with ``next_message``.
-
-    A handler that would only wait for a thread needs no task: see ``defer_requests``.
-
-    The control plane recognizes a running handler on the stack by this file's name.
+    handler that suspends keeps that coroutine as its task, and a new coroutine continues the batch. At the concurrency
+    limit, or when credit is scarce, the remaining messages go to the ``Backlog``. An agent without a handler reads the
+    backlog through ``reader``. A handler that would only wait for a thread needs no task: see ``defer_requests``.
     """
 
     def __init__(
@@ -110,7 +92,7 @@ class Mailbox:
         takes_views: bool = False,
     ) -> None:
         self.agent_id = agent_id
-        self.takes_views = takes_views  # of large payloads, in place of copies
+        self.takes_views = takes_views  # Large payloads then arrive as memoryviews.
         self._handler = handler
         self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
@@ -122,31 +104,39 @@ class Mailbox:
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
-        self.delivered = 0  # messages received
-        self._waiting = 0  # handlers that continue as tasks
+        self.delivered = 0
+        self._suspended = 0
         self._in_flight = limits.in_flight
-        self._held_bytes = 0  # link credit that the other messages being handled use
-        # Then published and local messages come with the credit window ``UNMETERED``.
-        self.drops = limits.overflow is not BLOCK
-        self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
-        self._max_free_bytes = limits.buffered_bytes.window_bytes
-        self._progress_at: float | None = None  # set by ``sweep``, and reset when a handler returns
-        self._is_busy = False  # no more handlers may start
+        # A mailbox that drops messages applies no backpressure, so its published and local messages are ``UNMETERED``.
+        self.drops = limits.overflow is not Overflow.BLOCK
+        # These two counters cover the messages of suspended handlers, unless ``_in_flight`` counts those messages.
+        self._held_credit_bytes = 0
+        self._unmetered_bytes = 0
+        self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
+        self._stalled_since: float | None = None
+        self._is_saturated = False
         self._is_multiplexed = False
         self._paused_at: float | None = None
-        self._on_ready: Callable[[], None] | None = None
-        self._is_start_due = False  # of the backlog, in the next tick of the loop
-        self._current: Batch | None = None  # the batch whose handlers are being started
-        self._readers: deque[asyncio.Future[None]] = deque()
+        self._is_start_scheduled = False
+        self._starting_batch: Batch | None = None
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
-        self._failures = FailureReporter(
+        self._reporter = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, handler=handler
         )
-        self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
-        self.backlog: Backlog = Backlog(agent_id, limits, self._failures, self._batches, handlers.waiting)
-        self._readings = ReadMessages(self.reply, self._answers.failure)
-        self._unanswered = UnansweredRequests()
+        # Only the backlog changes this queue. The hot path reads the queue's length directly, to save a call.
+        self._batches: PriorityQueue[Batch] = PriorityQueue()
+        self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
+        self.reader = MailboxReader(
+            agent_id,
+            self.backlog,
+            self._answers,
+            self._reporter,
+            statistics,
+            losses,
+            clock,
+            has_handler=handler is not None,
+        )
         self._always_awaitable = is_coroutine_function(handler)
         self.closed = False
 
@@ -157,7 +147,7 @@ class Mailbox:
     @property
     def running(self) -> int:
         """How many handlers have begun and not returned."""
-        return self._waiting
+        return self._suspended
 
     @property
     def queued(self) -> int:
@@ -169,24 +159,14 @@ class Mailbox:
         """Whether a new message would have to wait."""
         if self.backlog:
             return True
-        return self._is_busy if self._handler is not None else all(reader.done() for reader in self._readers)
-
-    def call_when_ready(self, callback: Callable[[], None]) -> None:
-        """Call back once, when a reader asks for a message or a handler that has waited returns."""
-        self._on_ready = callback
-
-    def _notify_ready(self) -> None:
-        callback = self._on_ready
-        self._on_ready = None
-        if callback is not None:
-            callback()
+        return self._is_saturated if self._handler is not None else all(waiter.done() for waiter in self.reader.waiters)
 
     def _load(self) -> int:
-        return self._waiting + self.backlog.load if self._batches.length else self._waiting
+        return self._suspended + self.backlog.load if self._batches.length else self._suspended
 
     def is_starting(self, origin: Origin, number: int) -> bool:
         """Whether a message is in the batch whose handlers are being called."""
-        current = self._current
+        current = self._starting_batch
         return current is not None and current.origin is origin and current.first <= number < current.end
 
     def deliver(self, batch: Batch) -> int:
@@ -195,9 +175,9 @@ class Mailbox:
             self._timers.wake()
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
-        if self._handler is None or self._batches.length > 0 or self._is_busy:
+        if self._handler is None or self._batches.length > 0 or self._is_saturated:
             in_flight = self.backlog.put(batch)
-            self._wake_reader()
+            self.reader.wake()
         else:
             count = batch.left
             in_flight = self._start(batch)
@@ -208,22 +188,19 @@ class Mailbox:
         return 0 if batch.credit_window is UNMETERED else in_flight
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
-        """Start handlers for a batch, until ``max_starts`` of them wait.
-
-        Returns how many messages still hold credit.
-        """
+        """Start a batch's handlers until ``max_starts`` are suspended. Returns how many messages still hold credit."""
         in_flight = 0
         messages = batch.messages
         count = batch.left
-        self._current = batch
-        self._handlers.starting = self
+        self._starting_batch = batch
+        self._handlers.last_started = self
         begin = self._run if batch.reply_to is None else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
         elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
-            batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
+            batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
         while True:
             work = RunningHandler(batch.reply_to)
             task = self._starter.step(begin(batch, work))
@@ -232,14 +209,14 @@ class Mailbox:
             work.task = task
             in_flight += self._hold(batch, work)
             max_starts -= 1
-            if (self._is_busy or (not max_starts and self._pause())) and not self.closed:
-                self._current = None
-                batch.messages = messages  # the rest is checked for expiry when it leaves the backlog
+            if (self._is_saturated or (not max_starts and self._pause())) and not self.closed:
+                self._starting_batch = None
+                batch.messages = messages  # The backlog checks for expiry itself.
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
                     self._report_handled(batch, count)
                 return in_flight + batch.left
-        self._current = None
+        self._starting_batch = None
         batch.left = 0
         if self._watched.callbacks:
             self._report_handled(batch, count)
@@ -252,10 +229,10 @@ class Mailbox:
         mailboxes: Mailboxes,
         admitted: Container[object],
     ) -> None:
-        """``deliver`` and ``_run`` for messages to different agents, written out because a call for each is slow.
+        """Handle messages to different agents. This inlines ``deliver`` and ``_run``, to save two calls per message.
 
-        It returns early at a message that needs ``deliver``, and after a handler that has changed its task or context.
-        If it suspends, the caller must call ``hold_interleaved``.
+        The coroutine returns early at a message that needs ``deliver``, and after a handler that has changed its task
+        or context. If the coroutine suspends, the caller must call ``hold_interleaved``.
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
@@ -270,7 +247,7 @@ class Mailbox:
                 mailbox is None
                 or (handler := mailbox._handler) is None
                 or mailbox._batches.length
-                or mailbox._is_busy
+                or mailbox._is_saturated
                 or mailbox.backlog.held
                 or (node_id, message.from_agent, message.to_agent) not in admitted
             ):
@@ -278,8 +255,8 @@ class Mailbox:
                 return
             mailbox.delivered += 1
             mailbox._statistics.messages_delivered += 1
-            mailbox._current = batch
-            handlers.starting = work.mailbox = mailbox
+            mailbox._starting_batch = batch
+            handlers.last_started = work.mailbox = mailbox
             batch.first = message._number
             batch.end = message._number + 1
             try:
@@ -295,17 +272,17 @@ class Mailbox:
             if work.task is not None:
                 mailbox._finished(batch, work)
                 return
-            mailbox._current = None
+            mailbox._starting_batch = None
             if task is None or task.cancelling() or copy_context() != context:
-                return  # the next agent must not inherit a cancellation or a context variable
+                return  # The next agent must not inherit a cancellation or a context variable.
 
     def hold_interleaved(self, work: InterleavedHandlers) -> int:
-        """Count the handler at which ``run_interleaved`` has suspended. Returns 1 if it keeps its credit, else 0."""
-        self._current = None
+        """Account for the handler at which ``run_interleaved`` suspended. Returns the same as ``_hold``."""
+        self._starting_batch = None
         return self._hold(work.batch, work)
 
     def _pause(self) -> bool:
-        """Leave the rest of a batch to the next tick of the loop, unless waiting could make this mailbox drop it."""
+        """Postpone the rest of a batch to the loop's next tick. Returns False instead if queueing could drop it."""
         if self.drops:
             return False
         self._paused_at = self.clock()
@@ -313,76 +290,75 @@ class Mailbox:
         return True
 
     def _start_soon(self) -> None:
-        if not self._is_start_due:
-            self._is_start_due = True
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
             self._starter.call_soon(self._start_backlog)
 
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
-        """Count the handler that has just begun to wait. Returns 1 if its message keeps its credit, else 0.
+        """Account for a handler that has just suspended. Returns 1 if its message keeps its credit, else 0.
 
-        Other agents of this node need the credit of the link too. So it is returned early, for as many messages as
-        there is room for in the ``BufferedBytes``. After that, an agent may hold some of the credit that is left, and
-        must finish messages before it starts others.
+        All agents of this node share a link's credit, so the credit is returned early while ``BufferedBytes`` has room.
+        After that, an agent may hold a part of the remaining credit, and must finish messages before starting more.
         """
         handlers = self._handlers
         if work.message._stream_state is None:
-            handlers.unlisted[work] = None
+            handlers.unindexed[work] = None
         else:
             handlers.began(work)
         if (deadline := work.message._deadline) is not None and deadline < handlers.earliest_deadline:
             handlers.wake_at(deadline)
-        self._waiting += 1
+        self._suspended += 1
         room = 0
         if batch.is_of_link or self._is_multiplexed:
             room = self._in_flight.reserve(batch.credit_window, batch.credit_bytes)
         if room:
             work.is_buffered = True
-            if room > batch.credit_bytes and self._waiting < self._concurrency and not self._free_bytes:
-                return 0  # the usual case: the next handler may start
+            if room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
+                return 0  # In this usual case, the next handler may start.
         elif batch.is_of_link:
-            self._held_bytes += batch.credit_bytes
+            self._held_credit_bytes += batch.credit_bytes
             self._in_flight.hold(batch.credit_window, batch.credit_bytes)
         elif batch.credit_window is UNMETERED:
-            self._free_bytes += batch.credit_bytes
-        self._is_busy = self._is_saturated(batch)
+            self._unmetered_bytes += batch.credit_bytes
+        self._is_saturated = self._reaches_limit(batch)
         return 0 if work.is_buffered else 1
 
     def _finished(self, batch: Batch, work: RunningHandler) -> None:
-        """Release what a message has held whose handler had waited, and start the next waiting message."""
+        """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
         if work.key is None:
-            del self._handlers.unlisted[work]
+            del self._handlers.unindexed[work]
         else:
             self._handlers.ended(work, work.key)
         if self._watched.callbacks:
             self._watched.ended(work.message)
-        self._waiting -= 1
-        self._progress_at = None
+        self._suspended -= 1
+        self._stalled_since = None
         if work.is_buffered:
             self._in_flight.free(batch.credit_window, batch.credit_bytes)
         else:
             if batch.is_of_link:
-                self._held_bytes -= batch.credit_bytes
+                self._held_credit_bytes -= batch.credit_bytes
                 self._in_flight.hold(batch.credit_window, -batch.credit_bytes)
             elif batch.credit_window is UNMETERED:
-                self._free_bytes -= batch.credit_bytes
+                self._unmetered_bytes -= batch.credit_bytes
             self.backlog.return_credit(batch, 1)
-        if self._is_busy:
-            self._is_busy = self._is_saturated(batch)
-        if self._batches.length and not self._is_start_due:
+        if self._is_saturated:
+            self._is_saturated = self._reaches_limit(batch)
+        if self._batches.length and not self._is_start_scheduled:
             self._start_soon()
-        if self._on_ready is not None:
-            self._notify_ready()
+        if self.backlog.on_ready is not None:
+            self.backlog.notify_ready()
 
-    def _is_saturated(self, batch: Batch) -> bool:
-        """Whether a handler must return before another may start. The next message is taken to be as large as this."""
-        if self._waiting >= self._concurrency or self._free_bytes >= self._max_free_bytes:
+    def _reaches_limit(self, batch: Batch) -> bool:
+        """Whether a handler must return before another may start, assuming messages of this batch's size."""
+        if self._suspended >= self._concurrency or self._unmetered_bytes >= self._max_unmetered_bytes:
             return True
-        if not self._waiting or not batch.is_of_link:
+        if not self._suspended or not batch.is_of_link:
             return False
-        return self._in_flight.is_scarce(batch.credit_window, self._held_bytes + batch.credit_bytes)
+        return self._in_flight.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
 
     def _report_handled(self, batch: Batch, before: int) -> None:
-        """Report what was handled since the batch had ``before`` messages, to the senders that wait for that."""
+        """Notify waiting senders of the messages that were handled since ``batch.left`` was ``before``."""
         origin = batch.origin
         find = self._handlers.find
         numbers = range(batch.end - before, batch.end - batch.left)
@@ -409,8 +385,8 @@ class Mailbox:
     async def _run(self, batch: Batch, work: RunningHandler) -> None:
         """Handle the messages of a batch, one after the other.
 
-        If a handler waits, this coroutine becomes the task of that handler alone, and another one continues with the
-        batch: then ``work`` has a task.
+        If a handler suspends, ``_start`` sets ``work.task`` and continues the batch in a new coroutine. This coroutine
+        then ends with that handler.
         """
         handler = self._handler
         always_awaitable = self._always_awaitable
@@ -445,14 +421,14 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            in_time_until = -inf  # a stream always goes through ``admit``
-        token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
+            in_time_until = -inf  # Every stream request must pass ``admit``.
+        token = DEADLINE.set(deadline) if always_awaitable else None
         try:
             for request in batch.messages:
                 request._deadline = deadline
                 now = clock()
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
-                if not ((is_usual and now <= in_time_until) or self._failures.admit(batch, request, now)):
+                if not ((is_usual and now <= in_time_until) or self._reporter.admit(batch, request, now)):
                     continue
                 message = work.message = request
                 try:
@@ -471,10 +447,11 @@ class Mailbox:
                     self._finished(batch, work)
                     return
         finally:
-            if token is not None and work.task is None:  # else the context is that of one handler alone
+            # A handler that has suspended keeps its context to itself, so that context needs no reset.
+            if token is not None and work.task is None:
                 DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
-            self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
+            self.failures.answered_late()  # The handler never suspended, so it could not be cancelled.
 
     async def _complete(
         self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
@@ -493,45 +470,41 @@ class Mailbox:
 
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        # A loop with long ticks gives handlers half of its time.
-        max_starts = max(STARTS_PER_TICK, int(tick_s / START_S))
-        self._is_start_due = False
+        # If the last tick of the loop was long, spend as much time on starting handlers, so that they are not starved.
+        max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
+        self._is_start_scheduled = False
         self._paused_at = None
-        while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
+        while (
+            self.backlog
+            and not (self._is_saturated or self._is_start_scheduled or self.closed)
+            and self._handler is not None
+        ):
             batch = self.backlog.take()
             before = batch.left
             in_flight = 0
             if batch.deadline is not None and self.clock() > batch.deadline:
-                self._failures.expired(batch)
+                self._reporter.expired(batch)
             else:
                 in_flight = self._start(batch, max_starts)
             self.backlog.return_credit(batch, before - in_flight)
-            self.backlog.stop_counting(batch, before)  # only now: the rest is back, and the mailbox may still be full
+            # Do this last: unstarted messages are queued again by now, so a full mailbox does not release its senders.
+            self.backlog.stop_counting(batch, before)
 
     def sweep(self, now: float) -> float:
-        """Drop what has expired or was given up. Returns how long messages have waited without a handler returning."""
-        may_end = (each for each in self.backlog if each.deadline is not None or each.reply_to is not None)
-        for batch in [batch for batch in may_end if not batch.is_durable and batch.is_useless(now)]:
-            count = batch.left
-            self.backlog.discard(batch)
-            if batch.deadline is not None and now > batch.deadline:
-                self._failures.expired(batch)
-            else:
-                for message in batch.messages:
-                    self._failures.admit(batch, message, now)  # none is admitted, and each is reported
-            self._remove(batch, count)
-        if self._progress_at is None or not (self._waiting and self.backlog):
-            self._progress_at = now
-        return now - self._progress_at
+        """Drop expired and cancelled messages. Returns how long messages have waited without a handler returning."""
+        self.backlog.drop_unwanted(now)
+        if self._stalled_since is None or not (self._suspended and self.backlog):
+            self._stalled_since = now
+        return now - self._stalled_since
 
     def _was_stopped(self, work: RunningHandler) -> bool:
         """Whether the handler that has just ended was cancelled on purpose."""
         return work.task is not None and (work.is_given_up or self._starter.is_closing)
 
     def _raised(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
-        """Report what a handler raised. Its requester does not hear of errors that it raised after it was cancelled."""
+        """Report a handler's exception. An exception after a cancellation is logged, but not sent to the requester."""
         if not self._was_stopped(work):
-            self._failures.failed(batch, message, error)
+            self._reporter.failed(batch, message, error)
         else:
             logger.error(
                 "%s raised an exception after it was cancelled (%s)",
@@ -539,17 +512,17 @@ class Mailbox:
                 for_log(message),
                 exc_info=error,
             )
-            self._failures.cancelled(batch, message, work)
+            self._reporter.cancelled(batch, message, work)
         release_locals(error)
 
     def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
-        """Handle the cancellation of a handler, or of something that it awaited, or the end of the program."""
-        if isinstance(error, GeneratorExit):  # its event loop has ended, so nothing can be sent
+        """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler."""
+        if isinstance(error, GeneratorExit):  # The event loop has ended, so nothing can be sent.
             raise error
         if self._was_stopped(work) and isinstance(error, asyncio.CancelledError):
-            self._failures.cancelled(batch, message, work)
+            self._reporter.cancelled(batch, message, work)
         else:
-            self._failures.failed(batch, message, error)
+            self._reporter.failed(batch, message, error)
         self._starter.call_soon(release_locals, error)  # By then, the task that keeps the error has ended.
         if work.task is not None:
             self._finished(batch, work)
@@ -567,32 +540,32 @@ class Mailbox:
         self._deferring_handler = handler
 
     def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
-        """The rest of ``_start``. ``STARTS_PER_TICK`` does not apply: deferred replies leave little garbage."""
+        """Start a batch of requests without tasks. They create little garbage, so ``STARTS_PER_TICK`` is ignored."""
         in_flight = 0
         count = batch.left
         context = self._starter.new_context()
         context.run(DEADLINE.set, batch.deadline)
         on_done = partial(self._send_deferred, batch, reply_to)
         for message in batch.messages:
-            if not self._failures.admit(batch, message, self.clock()):
+            if not self._reporter.admit(batch, message, self.clock()):
                 continue
             work = RunningHandler(reply_to, message)
             try:
                 reply = handler(work, context.copy(), on_done)
             except (KeyboardInterrupt, SystemExit) as error:
-                self._failures.failed(batch, message, error)
+                self._reporter.failed(batch, message, error)
                 raise
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._failures.failed(batch, message, error)
+                self._reporter.failed(batch, message, error)
                 continue
             if isinstance(reply, bytes):
                 self._answers.answer(reply_to, message, reply)
                 continue
             work.task = reply
             in_flight += self._hold(batch, work)
-            if self._is_busy:
+            if self._is_saturated:
                 break
-        self._current = None
+        self._starting_batch = None
         self.backlog.put_back(batch)
         if self._watched.callbacks:
             self._report_handled(batch, count)
@@ -615,7 +588,7 @@ class Mailbox:
     ) -> None:
         try:
             payload = await result
-        except GeneratorExit:  # its event loop has ended, so nothing can be sent
+        except GeneratorExit:  # The event loop has ended, so nothing can be sent.
             raise
         except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
             self._fail_deferred(batch, work, error)
@@ -626,7 +599,7 @@ class Mailbox:
 
     def _fail_deferred(self, batch: Batch, work: RunningHandler, error: BaseException) -> None:
         if isinstance(error, asyncio.CancelledError) and self._was_stopped(work):
-            self._failures.cancelled(batch, work.message, work)
+            self._reporter.cancelled(batch, work.message, work)
         else:
             self._raised(batch, work.message, error, work)
         self._finished(batch, work)
@@ -636,119 +609,35 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark requests as cancelled. Those that wait here are dropped when they leave the backlog."""
+        """Mark queued or read requests as cancelled. Queued requests are dropped when they leave the backlog."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
             if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 self.failures.given_up(batch.deadline, batch.cancel(numbers))
-        for message in self._unanswered.cancel(outbox, numbers):
+        for message in self.reader.unanswered.cancel(outbox, numbers):
             self.failures.given_up(message._deadline)
 
     def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """The options of a request that waits here, or was read but not answered; None for any other."""
+        """The stream state of a request that is queued, or was read but not answered. None for any other request."""
         for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
             if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 return batch.stream_state_of(number)
-        return self._unanswered.stream_state_of(outbox, number)
+        return self.reader.unanswered.stream_state_of(outbox, number)
 
     def abandon(self, outbox: Outbox, reason: str) -> None:
         """Mark the requests that came over ``outbox``, whose node is gone, so that they are dropped later."""
         for batch in self.backlog:
             if batch.reply_to is outbox:
                 batch.lost = reason
-        self._unanswered.abandon(outbox)
+        self.reader.unanswered.abandon(outbox)
 
-    # -- iteration -----------------------------------------------------------------------------------------------------
-
-    def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
-        """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
-        outbox = message._reply_to
-        message._reply_to = None
-        if outbox is not None and message._is_stream and not message.is_cancelled:
-            return self._unanswered.until_ended(message, self._stream(outbox, message, payload))
-        self._unanswered.end(message)
-        if message.is_cancelled:
-            self._statistics.unwanted_replies += 1
-        elif outbox is not None:
-            self._answers.answer(outbox, message, payload)
-        return None
-
-    async def _stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
-        try:
-            await self._answers.stream(outbox, message, items)
-        except (Exception, asyncio.CancelledError) as error:
-            if not message._is_cancelled:  # else the requester would wait until its timeout
-                self._answers.failure(outbox, message, *(describe_expected(error) or describe_error(error)))
-            raise
-
-    async def next_message(self) -> AgentMessage | None:
-        """The next message for an iterating reader; None once the agent is closed."""
-        self._readings.finish()
-        self._notify_ready()
-        while True:
-            while self.backlog:
-                batch = self.backlog.first()
-                message = self._take_from(batch)
-                if message is None or not batch.left:
-                    self.backlog.remove(batch)
-                if message is not None:
-                    if self.backlog:
-                        self._wake_reader()  # several messages arrived at once, and woke this reader alone
-                    return message
-            if self.closed:
-                return None
-            if self._handler is not None:
-                logger.warning(
-                    "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
-                    self.agent_id,
-                )
-            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._readers.append(reader)
-            try:
-                await reader
-            except asyncio.CancelledError:
-                if not reader.cancelled():
-                    self._wake_reader()  # it was woken for a message that another reader can have
-                raise
-
-    def _take_from(self, batch: Batch) -> AgentMessage | None:
-        if batch.deadline is not None and self.clock() > batch.deadline:
-            self._remove(batch, self._failures.expired(batch))
-        for message in batch.messages:
-            batch.left -= 1
-            self._remove(batch, 1)
-            if batch.reply_to is not None and not self._failures.admit(batch, message, self.clock()):
-                continue
-            message._reply_to = batch.reply_to
-            if batch.is_durable:
-                self._readings.begin(message)
-            elif batch.reply_to is not None:
-                self._unanswered.begin(message)
-            if self._watched.callbacks:
-                self._watched.ended(message)
-            return message
-        return None
-
-    def _remove(self, batch: Batch, count: int) -> None:
-        self.backlog.return_credit(batch, count)  # first, because ``stop_counting`` may buffer the rest of the batch
-        self.backlog.stop_counting(batch, count)
-
-    def _wake_reader(self) -> None:
-        while self._readers:
-            reader = self._readers.popleft()
-            if not reader.done():
-                reader.set_result(None)
-                return
-
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
-        """Drop waiting messages that the changed policy of the mesh no longer allows."""
-        self.backlog.refuse(is_allowed)
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def make_multiplexed(self) -> None:
-        """Let the agent stand for many, such as keyed agents: only their bytes limit the handlers that wait.
+        """Remove the concurrency limit, for an agent that represents many, such as keyed agents.
 
-        These handlers return the credit of this node's own messages early too, as they do with that of a link.
+        Only bytes then limit the suspended handlers. Local messages return their credit early, as remote messages do.
         """
         self._concurrency = sys.maxsize
         self._is_multiplexed = True
@@ -756,456 +645,27 @@ class Mailbox:
     def stop_starting(self) -> None:
         """Start no more handlers, because the node leaves. New messages wait."""
         self._concurrency = 0
-        self._is_busy = True
-
-    def fail_unanswered(self) -> None:
-        """Tell the requesters of messages that were read: no answer can come once the agent is closed."""
-        for message in self._unanswered.take_all():
-            if message._reply_to is not None:
-                text = f"agent {self.agent_id} was closed before it replied"
-                self._answers.failure(message._reply_to, message, CANCELLED, text)
+        self._is_saturated = True
 
     def close(self) -> None:
         """Drop and count the messages that wait, tell their requesters, and end the readers."""
         self.closed = True
-        if self._handlers.starting is self:
-            self._handlers.starting = None
-        for message in self._readings.take_all():
-            self._failures.report_closed(message, message._reply_to)
-        if self._current is not None:
-            self._failures.closed(self._current)  # one of its handlers closed the agent; ``_start`` returns the credit
+        if self._handlers.last_started is self:
+            self._handlers.last_started = None
+        self.reader.fail_unfinished_durable()
+        if self._starting_batch is not None:
+            # One of the agent's own handlers has closed the agent. ``_start`` returns this batch's credit.
+            self._reporter.closed(self._starting_batch)
         for batch in self.backlog.close():
-            self.backlog.return_credit(batch, self._failures.closed(batch))
-        while self._readers:
-            self._wake_reader()
-
-
-class Backlog:
-    """The messages that wait in one mailbox, by priority, and what happens when there are too many.
-
-    With ``Overflow.BLOCK``, a full backlog applies backpressure to this agent's senders only; with the other policies
-    it drops messages. Waiting messages return their link credit early (``BufferedBytes``), so that one slow agent does
-    not block the other agents of its node. The limit ignores durable messages, which the journal limits.
-    """
-
-    def __init__(
-        self,
-        agent_id: int,
-        limits: MailboxLimits,
-        failures: FailureReporter,
-        queue: PriorityQueue[Batch],
-        waiting: WaitingBatches,
-    ) -> None:
-        self._agent_id = agent_id
-        self._waiting = waiting
-        self._overflow = limits.overflow
-        self._buffered_bytes = limits.buffered_bytes
-        self._failures = failures
-        self._queue = queue
-        self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
-        self._limit = limits.limit
-        self._limit_bytes = limits.limit_bytes
-        self.held = self._pressure.held  # sources that must wait
-
-    def __bool__(self) -> bool:
-        return self._queue.length > 0
-
-    def __len__(self) -> int:
-        return len(self._queue)
-
-    def __iter__(self) -> Iterator[Batch]:
-        return iter(self._queue)
-
-    @property
-    def load(self) -> int:
-        """An estimate of ``queued`` that does not visit each batch."""
-        return max(len(self._queue), self._pressure.queued) if self._queue else 0
-
-    @property
-    def queued(self) -> int:
-        return sum(batch.left for batch in self._queue)
-
-    # -- in ------------------------------------------------------------------------------------------------------------
-
-    def put(self, batch: Batch) -> int:
-        """Add a batch. Returns how many of its messages hold credit from now on."""
-        batch.agent_id = self._agent_id
-        self._waiting.add(batch)
-        if batch.is_durable:
-            self._queue.put(batch.priority, batch)
-            return batch.left
-        source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
-        self._notify_senders(
-            self._pressure.arrived(
-                source,
-                batch.left,
-                batch.left * batch.credit_bytes,
-                batch.priority,
-                is_crowded=self._buffered_bytes.is_crowded(batch.credit_window),
-            )
-        )  # this may buffer batches that wait here
-        self._queue.put(batch.priority, batch)
-        if self._overflow is not BLOCK:
-            self._drop(batch)
-        if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
-            batch.is_buffered = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes) > 0
-        return 0 if batch.is_buffered else batch.left
-
-    def put_back(self, batch: Batch) -> None:
-        """Queue the rest of a batch as a batch of its own, because all handlers are busy.
-
-        The rest may be buffered or dropped. The messages that are being handled keep the credit that they hold.
-        """
-        if not batch.count_left():
-            return
-        rest = batch.rest()
-        rest.agent_id = self._agent_id
-        self._waiting.add(rest)
-        self._queue.put_back(batch.priority, rest)
-        if not batch.is_durable:
-            self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
-        if batch.is_of_link and not batch.is_buffered:
-            self._buffered_bytes.move(rest)
-
-    def apply_limit(self, batch: Batch) -> None:
-        """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
-        if self._overflow is not BLOCK:
-            self._drop(None)
-        elif batch.origin is not None and not batch.is_durable:
-            self._notify_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
-
-    def passed(self, batch: Batch, count: int) -> None:
-        """Count messages that went straight to handlers, and tell held senders how much more they may send."""
-        if batch.origin is not None and batch.origin.outbox is not None:
-            self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
-
-    # -- out -----------------------------------------------------------------------------------------------------------
-
-    def take(self) -> Batch:
-        """Take the next batch. It still holds its credit, and counts until ``stop_counting``."""
-        batch = self._queue.take()
-        self._waiting.remove(batch)
-        return batch
-
-    def discard(self, batch: Batch) -> None:
-        """Like ``take``, for any batch that waits."""
-        self._queue.discard(batch.priority, batch)
-        self._waiting.remove(batch)
-
-    def first(self) -> Batch:
-        """The next batch, which stays in the backlog."""
-        return self._queue.next()
-
-    def remove(self, batch: Batch) -> None:
-        """Remove an empty batch, which is the first of its priority."""
-        self._waiting.remove(self._queue.take_from(batch.priority))
-
-    def stop_counting(self, batch: Batch, count: int) -> None:
-        """Stop counting messages that no longer wait, and tell senders that they may send more."""
-        if count and not batch.is_durable:
-            self._notify_senders(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
-
-    def return_credit(self, batch: Batch, count: int) -> None:
-        """Return the credit of these messages to their sender, or stop counting them as buffered."""
-        self._buffered_bytes.release(batch, count * batch.credit_bytes)
-
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
-        """Drop the batches that are no longer allowed. All messages of a batch have the same sender."""
-        for batch in list(self._queue):
-            rest = list(batch.messages)
-            batch.messages = iter(rest)
-            if rest and not is_allowed(rest[0]):
-                self.discard(batch)
-                self.stop_counting(batch, len(rest))
-                self.return_credit(batch, self._failures.refused(batch))
-
-    def close(self) -> list[Batch]:
-        """Take all batches, and release all held senders."""
-        self._notify_senders(self._pressure.free())
-        for batch in self._queue:
-            self._waiting.remove(batch)
-        return self._queue.clear()
-
-    # -- beyond the limit ----------------------------------------------------------------------------------------------
-
-    def _notify_senders(self, full_mailboxes: list[SenderAllowance[Outbox]]) -> None:
-        for update in full_mailboxes:
-            outbox = update.source
-            if outbox.closed is not None:
-                self._pressure.forget(outbox)
-                continue
-            if update.allowance == 0:
-                self._buffer_messages_of(outbox)
-            outbox.send_control(AllowanceUpdate(self._agent_id, update.priority, update.allowance))
-
-    def _buffer_messages_of(self, outbox: Outbox) -> None:
-        """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
-        for batch in self._queue:
-            if (
-                batch.origin is not None
-                and batch.origin.outbox is outbox
-                and not batch.is_durable
-                and not batch.is_buffered
-            ):
-                self._buffered_bytes.move(batch)
-
-    def _drop(self, newest: Batch | None) -> None:
-        """Drop messages above the limit, those of the lowest priority first. ``newest`` holds no credit yet."""
-        pressure = self._pressure
-        while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
-            victim = self._victim()
-            size = max(1, victim.credit_bytes)
-            excess = max(pressure.queued - self._limit, -((self._limit_bytes - pressure.queued_bytes) // size))
-            count = min(max(1, excess), victim.left, pressure.queued)
-            dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
-            pressure.departed(count, count * victim.credit_bytes, victim.priority)
-            if victim is not newest:
-                self.return_credit(victim, count)
-            if not victim.left:
-                self.discard(victim)
-            self._failures.overflowed(victim, dropped, notifies_sender=self._overflow is FAIL)
-
-    def _victim(self) -> Batch:
-        """The batch to drop from: the oldest or the newest of the lowest priority."""
-        oldest = self._overflow is DROP_OLDEST
-        return next(batch for batch in self._queue.lowest_first(newest=not oldest) if not batch.is_durable)
-
-
-class MailboxLimits:
-    """How much a mailbox may hold, and what happens to messages beyond that."""
-
-    __slots__ = ("buffered_bytes", "in_flight", "limit", "limit_bytes", "overflow")
-
-    def __init__(self, limit: int, overflow: Overflow, buffered_bytes: BufferedBytes, in_flight: BufferedBytes) -> None:
-        self.limit = limit
-        self.overflow = overflow
-        self.buffered_bytes = buffered_bytes
-        self.in_flight = in_flight  # the same for messages whose handlers wait
-        # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
-        self.limit_bytes = buffered_bytes.window_bytes // 4
-
-
-class BufferedBytes:
-    """Counts messages that wait in mailboxes without using credit: up to ``BUFFERED_WINDOWS`` for each link.
-
-    If they used credit, messages for one full mailbox would use up all credit of their link, and the node's other
-    agents would get nothing. A second instance counts the messages whose handlers wait. So a peer can make this node
-    hold nine windows: one by credit, and four in each instance.
-    """
-
-    def __init__(self, window_bytes: int) -> None:
-        self.window_bytes = window_bytes
-        self._limit = BUFFERED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
-        self.by_window: dict[CreditWindow, int] = {}
-        self._held: dict[CreditWindow, int] = {}  # credit that messages use for which there was no room
-
-    def reserve(self, credit_window: CreditWindow, size: int) -> int:
-        """Count ``size`` more bytes, unless there is no room. Returns the room before. The last may exceed it."""
-        buffered = self.by_window.get(credit_window, 0)
-        if buffered >= self._limit:
-            return 0
-        if size:
-            self.by_window[credit_window] = buffered + size
-        return self._limit - buffered
-
-    def hold(self, credit_window: CreditWindow, size: int) -> None:
-        """Add ``size`` bytes, which may be negative, to the credit that messages use because there is no room here."""
-        held = self._held.pop(credit_window, 0) + size
-        if held:
-            self._held[credit_window] = held
-
-    def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
-        """Whether there is no room here, and ``size`` bytes are more than a quarter of the credit that is left.
-
-        So some credit is left however many agents are slow.
-        """
-        if self.by_window.get(credit_window, 0) < self._limit:
-            return False
-        return size > (self.window_bytes - self._held.get(credit_window, 0)) // 4
-
-    def is_crowded(self, credit_window: CreditWindow) -> bool:
-        """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""
-        return self.by_window.get(credit_window, 0) >= self._limit // 2
-
-    def move(self, batch: Batch) -> None:
-        """Buffer a batch that holds credit, and give its credit back."""
-        size = batch.left * batch.credit_bytes
-        if self.reserve(batch.credit_window, size):
-            batch.is_buffered = True
-            batch.credit_window.release(size)
-
-    def release(self, batch: Batch, size: int) -> None:
-        """Give back what a batch holds: buffer space, or credit."""
-        if not batch.is_buffered:
-            batch.credit_window.release(size)
-            return
-        self.free(batch.credit_window, size)
-
-    def free(self, credit_window: CreditWindow, size: int) -> None:
-        """Count ``size`` bytes less."""
-        if not size:
-            return
-        left = self.by_window[credit_window] - size
-        if left:
-            self.by_window[credit_window] = left
-        else:
-            del self.by_window[credit_window]
-
-
-class FailureReporter:
-    """Counts the messages of one agent that no handler has finished, records the causes, and reports them."""
-
-    def __init__(
-        self,
-        agent_id: int,
-        answers: ResponseSender,
-        statistics: Counters,
-        losses: Losses,
-        tracing: Tracing,
-        failures: AgentFailures,
-        *,
-        handler: Handler | None,
-    ) -> None:
-        self._agent_id = agent_id
-        self._handler = handler
-        self._is_resumable = is_resumable(handler)
-        self._failures = failures
-        self._answers = answers
-        self._statistics = statistics
-        self._losses = losses
-        self._tracing = tracing
-
-    def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
-        if self._tracing.is_on:
-            self._tracing.failed(error)
-        expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)
-        if batch.reply_to is not None and expected is not None:
-            self._answers.failure(batch.reply_to, message, *expected)
-            return
-        self._statistics.handlers_failed += 1
-        if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
-            logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)
-            return
-        self._failures.raised(*describe_error(error))
-        if isinstance(error, HandledElsewhere):
-            logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
-        else:
-            logger.error("%s raised an exception (%s)", handler_name(self._handler), for_log(message), exc_info=error)
-        if batch.reply_to is not None:
-            self._answers.failure(batch.reply_to, message, *describe_error(error))
-        elif not batch.is_durable:
-            self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
-
-    def cancelled(self, batch: Batch, message: ReceivedMessage, work: RunningHandler) -> None:
-        """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.
-
-        A node that leaves reports nothing to requesters: they see it leave, and may ask another agent. A durable
-        message is handed out again from the journal.
-        """
-        self._statistics.handlers_cancelled += 1
-        if batch.reply_to is None:
-            self._lose(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
-        self._failures.given_up(message._deadline)
-        self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
-
-    def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
-        """Whether to handle this request. If not, record the loss and send the requester the reason."""
-        deadline = message._deadline = batch.deadline
-        if deadline is not None and now > deadline:
-            self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
-            self._lose(
-                LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
-            )
-            return False
-        if batch.stream_state is not None:
-            message._stream_state = batch.stream_state.pop(message._number, None)
-        if message._offset and not self._is_resumable:
-            self._refuse_request(
-                message, batch.reply_to, NOT_RESUMABLE, "the handler cannot resume a stream from an offset"
-            )
-            return False
-        if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
-            return True
-        self._lose(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
-        self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
-        return False
-
-    def expired(self, batch: Batch) -> int:
-        """Drop a batch whose ttl has run out. Returns how many messages it had."""
-        left = batch.left
-        batch.left = 0
-        if left:
-            messages = list(batch.messages)
-            if batch.reply_to is not None:
-                self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
-            self._lose(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
-        return left
-
-    def in_time(
-        self, messages: Iterator[ReceivedMessage], deadline: float, clock: Callable[[], float]
-    ) -> Iterator[ReceivedMessage]:
-        """Yield the messages that have not expired by the time that they are needed."""
-        for message in messages:
-            if clock() > deadline:
-                self._lose(LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler")
-            else:
-                yield message
-
-    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
-        """Report dropped messages to their requesters, and with ``notifies_sender`` to other senders too."""
-        if not messages:
-            return
-        text = f"the mailbox of agent {self._agent_id} was full"
-        self._lose(LossCause.OVERFLOW, messages, text)
-        for message in messages:
-            self._refuse_request(message, batch.reply_to, MAILBOX_FULL, text)
-        outbox = batch.origin.outbox if batch.origin is not None else None
-        if notifies_sender and batch.reply_to is None and outbox is not None and outbox.closed is None:
-            outbox.send_control(RefusalReport(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
-
-    def closed(self, batch: Batch) -> int:
-        """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
-        rest = list(batch.messages)
-        reply_to = batch.reply_to
-        if rest and not batch.is_durable:
-            self._lose(LossCause.AGENT_CLOSED, rest, "the agent was closed while the message was in its mailbox")
-        for message in rest:
-            self.report_closed(message, reply_to)
-        return len(rest)
-
-    def refused(self, batch: Batch) -> int:
-        """Report a batch that the policy no longer allows. Returns how many messages it had."""
-        rest = list(batch.messages)
-        who = rest[0].sender_node or ""
-        group = rest[0].group
-        text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
-        if not batch.is_durable:  # a durable message goes back to the journal, which checks it
-            self._lose(LossCause.REFUSED, rest, text)
-        for message in rest:
-            self._refuse_request(message, batch.reply_to, REFUSED, text)
-        return len(rest)
-
-    def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
-        text = f"agent {self._agent_id} was closed before it handled the request"
-        self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
-
-    def _refuse_request(
-        self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str | None
-    ) -> None:
-        """Answer a request with an error. Does nothing for other messages, or without a text."""
-        if reply_to is not None and text:
-            self._answers.failure(reply_to, message, error_type, text)
-
-    def _lose(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
-        self._losses.record_received(cause, messages, self._agent_id, detail)
+            self.backlog.return_credit(batch, self._reporter.closed(batch))
+        self.reader.close()
 
 
 class RunningHandlers:
-    """The handlers of a node that have begun and wait for something. They can be cancelled and looked up.
+    """The suspended handlers of a node, which can be looked up and cancelled.
 
-    A handler that returns without waiting is never listed, and costs nothing. Nor is a plain function, because it
-    cannot be cancelled. If a requester cancels or watches a request before its handler begins, the request's batch
-    remembers that.
+    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels or watches
+    a request before its handler starts, the request's ``Batch`` records that instead.
     """
 
     def __init__(
@@ -1215,21 +675,24 @@ class RunningHandlers:
         self.timers = timers
         self.clock = clock
         self._mailboxes = mailboxes
-        self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
-        self.starting: Mailbox | None = None  # the last that has begun to call handlers
-        self.unlisted: dict[RunningHandler, None] = {}  # not indexed until somebody looks one up: few do
-        self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
-        self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
-        self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
-        self.earliest_deadline = inf  # no handler has an earlier deadline
-        self._earliest_progress = inf  # no PROGRESS record is due earlier
+        self.waiting = WaitingBatches()
+        self.last_started: Mailbox | None = None
+        # Lookups are rare, so suspended handlers are indexed lazily. Dictionaries keep simulations deterministic.
+        self.unindexed: dict[RunningHandler, None] = {}
+        self._running: dict[RunningHandler, None] = {}
+        # A published message can have several handlers, of which this index has only the last.
+        self._by_message: dict[tuple[Origin | None, int], RunningHandler] = {}
+        # The requesters of these handlers want keepalives, which are PROGRESS records.
+        self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}
+        self.earliest_deadline = inf
+        self._earliest_progress = inf
 
     def began(self, work: RunningHandler) -> None:
-        """Add a handler, which waits and continues as a task."""
+        """Index a suspended handler by its message."""
         message = work.message
         self._running[work] = None
         work.key = key = message._origin, message._number
-        self._works[key] = work
+        self._by_message[key] = work
         if message._stream_state is not None:
             self.watch(work)
 
@@ -1238,40 +701,40 @@ class RunningHandlers:
         self.earliest_deadline = deadline
         self.timers.wake()
 
-    def _list_all(self) -> None:
-        for work in self.unlisted:
+    def _index_all(self) -> None:
+        for work in self.unindexed:
             self.began(work)
-        self.unlisted.clear()
+        self.unindexed.clear()
 
     def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
         """Remove a handler that has returned."""
         self._running.pop(work, None)
-        self._works.pop(key, None)
+        self._by_message.pop(key, None)
         if self.watched:
             self.watched.pop(key, None)
 
     def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
-        """The handler that works on a message, if one has begun and waits."""
-        if self.unlisted:
-            self._list_all()
-        return self._works.get((origin, number))
+        """The suspended handler of a message, if there is one."""
+        if self.unindexed:
+            self._index_all()
+        return self._by_message.get((origin, number))
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
-        """Those of these messages that wait in a mailbox, or whose handlers wait. Not for calls from a handler."""
-        self._list_all()
-        works = self._works
+        """Return the numbers whose messages are queued or have a suspended handler. Do not call this in a handler."""
+        self._index_all()
+        works = self._by_message
         found = {number for number in numbers if (origin, number) in works} if works else set()
         for _, waiting in self.waiting.among(origin, numbers):
             found.update(waiting)
         return found
 
     def location_of(self, origin: Origin, number: int) -> str:
-        """Where a message waits or is being handled, in words; empty for one that is not here."""
+        """Describe where a message is queued or being handled. Returns "" if the message is not on this node."""
         if (work := self.find(origin, number)) is not None:
             agent_id = work.message.to_agent
             return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
-        if self.starting is not None and self.starting.is_starting(origin, number):
-            return f"next in line for the handler of agent {self.starting.agent_id}"
+        if self.last_started is not None and self.last_started.is_starting(origin, number):
+            return f"next in line for the handler of agent {self.last_started.agent_id}"
         for batch, _ in self.waiting.among(origin, range(number, number + 1)):
             queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
             return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
@@ -1279,7 +742,7 @@ class RunningHandlers:
 
     async def close(self, sparing: asyncio.Task[Any] | None) -> None:
         """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""
-        self._list_all()
+        self._index_all()
         tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
         self._running = {work: None for work in self._running if work.task is sparing}
         deferred = [each for each in tasks if not isinstance(each, asyncio.Task)]
@@ -1287,7 +750,7 @@ class RunningHandlers:
             reply.cancel()
         await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
         if deferred:
-            await asyncio.sleep(0)  # they end in the next tick of the loop
+            await asyncio.sleep(0)  # Cancelled replies end in the next tick of the loop.
 
     # -- records about requests ----------------------------------------------------------------------------------------
 
@@ -1321,14 +784,12 @@ class RunningHandlers:
             mailbox.cancel(outbox, dict.fromkeys(waiting))
 
     def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
-        """The options of a request that is being handled, waits or was read; None for any other."""
+        """The stream state of a request that is being handled, is queued or was read. None for any other request."""
         work = self.find(outbox.origin, number)
         if work is None:
             mailbox = self._mailboxes.get(to_agent)
             return mailbox.stream_state_of(outbox, number) if mailbox is not None else None
-        if work.message._stream_state is None:
-            work.message._stream_state = StreamState()
-        return work.message._stream_state
+        return work.message.open_stream_state()
 
     def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
         """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
@@ -1342,10 +803,10 @@ class RunningHandlers:
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
         """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
 
-        The requesters get ``reason`` if the node returns. It is empty if the session is over for good.
+        If that node returns, its requesters get ``reason``. An empty reason means that the session has ended for good.
         """
-        self._list_all()
-        for work in [work for work in self._works.values() if work.reply_to is outbox]:
+        self._index_all()
+        for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
             self._give_up(work, reason)
             work.is_orphan |= not reason
         for mailbox in self._mailboxes.values():
@@ -1353,8 +814,8 @@ class RunningHandlers:
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
         """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
-        self._list_all()
-        for work in list(self._works.values()):
+        self._index_all()
+        for work in list(self._by_message.values()):
             message = work.message
             if work.reply_to is None or message._stream_state is None or is_allowed(message):
                 continue
@@ -1362,7 +823,7 @@ class RunningHandlers:
             self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
 
     def stop(self, origin: Origin | None, number: int, reason: str) -> None:
-        """Cancel the handler of a message, if it waits. ``reason`` is the reason."""
+        """Cancel the suspended handler of a message, if there is one. The requester gets ``reason``."""
         self._give_up(self.find(origin, number), reason)
 
     # -- time ----------------------------------------------------------------------------------------------------------
@@ -1378,7 +839,7 @@ class RunningHandlers:
         self.timers.wake()
 
     def handle_timeout(self, now: float) -> float:
-        """Cancel the handlers whose deadline has passed, and send keepalives. Returns when the next is due."""
+        """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
         if now > self.earliest_deadline:
             self._stop_late(now)
         if now >= self._earliest_progress:
@@ -1399,8 +860,8 @@ class RunningHandlers:
 
     def _stop_late(self, now: float) -> None:
         self.earliest_deadline = inf
-        self._list_all()
-        for work in list(self._works.values()):
+        self._index_all()
+        for work in list(self._by_message.values()):
             deadline = work.message._deadline
             if deadline is None or work.is_given_up:
                 continue
@@ -1410,46 +871,11 @@ class RunningHandlers:
                 self.earliest_deadline = deadline
 
 
-class RunningHandler(msgspec.Struct, eq=False):
-    """The handlers of a batch, as they are called in turn; once one of them waits, that one alone."""
-
-    reply_to: Outbox | None  # None unless it is a request
-    message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
-    task: asyncio.Task[Any] | DeferredReply | None = None  # None until it waits
-    key: tuple[Origin | None, int] | None = None  # of the message, once it is listed
-    is_buffered: bool = False  # its credit was returned early
-    is_given_up: bool = False  # the request was given up, and the task cancelled
-    reason: str = ""  # the reason that the requester gets if it comes back
-    is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
-    is_refused: bool = False  # the policy no longer allows the request
-
-
 class InterleavedHandlers(RunningHandler, kw_only=True):
-    """The handlers of messages to different agents. ``message`` is the last one that was taken."""
+    """The state of ``Mailbox.run_interleaved``. ``message`` is the message that was taken last."""
 
-    batch: Batch  # without messages: it only describes their origin and credit
-    mailbox: Mailbox | None = None  # whose handler has got ``message``; None if that needs ``Mailbox.deliver``
-
-
-class DeferredReply(Protocol):
-    """A reply that is computed outside the event loop. It takes the place of a handler's task."""
-
-    def cancel(self) -> None:
-        """Unless it is done: be done by the next tick of the loop, with a ``result`` that raises ``CancelledError``."""
-
-    def result(self) -> bytes | Awaitable[bytes]:
-        """Return or raise what the handler would have. It is called once, when the reply is done."""
-
-
-OnDone = Callable[[RunningHandler, DeferredReply], None]
-# Starts on ``RunningHandler.message`` with a context of its own. If it defers the reply, the loop must call ``OnDone``
-# once, in a later callback.
-DeferringHandler = Callable[[RunningHandler, Context, OnDone], bytes | DeferredReply]
-
-UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
-RECHECK_POLICY_S: Final = 0.25
-SWEEP_INTERVAL_S: Final = 0.1  # between two searches for waiting messages that have expired
-STUCK_S: Final = 30.0  # without a handler returning, while messages wait
+    batch: Batch  # The batch is empty, and only describes origin and credit.
+    mailbox: Mailbox | None = None  # None means that ``message`` still needs ``Mailbox.deliver``.
 
 
 class Mailboxes(dict[int, Mailbox]):
@@ -1465,26 +891,28 @@ class Mailboxes(dict[int, Mailbox]):
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # after a change of the policy, while the records of some senders are missing
+        # After a policy change, senders without a registry record are checked again. ``_undecided`` has their node and
+        # agent ids, or is None if all senders must be checked.
         self._recheck_at = self._recheck_until = inf
-        self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
+        self._undecided: dict[tuple[str, int], None] | None = None
         self._sweep_at = 0.0
-        self._stuck: dict[int, None] = {}  # agents
+        self._stuck_agents: dict[int, None] = {}
         runtime.timers.add(self._apply_policy)
         runtime.timers.add(self._sweep)
 
     def _sweep(self, now: float) -> float:
         if now < self._sweep_at:
             return self._sweep_at
-        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
+        # Sweep less often if there are many mailboxes: 10,000 take several milliseconds.
+        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
         incidents = self._runtime.incidents
-        before = self._stuck
-        self._stuck = {}
+        before = self._stuck_agents
+        self._stuck_agents = {}
         behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
         for agent_id, mailbox in behind:
             waited_s = mailbox.sweep(now) if mailbox.backlog else 0.0
             if waited_s >= STUCK_S:
-                self._stuck[agent_id] = None
+                self._stuck_agents[agent_id] = None
                 reason = (
                     f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
                     f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
@@ -1492,7 +920,7 @@ class Mailboxes(dict[int, Mailbox]):
                 )
                 incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
         for agent_id in before:
-            if agent_id not in self._stuck:
+            if agent_id not in self._stuck_agents:
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
         return self._sweep_at if behind else inf
 
@@ -1568,5 +996,5 @@ class Mailboxes(dict[int, Mailbox]):
 
         self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
-            mailbox.refuse(is_allowed)
+            mailbox.backlog.refuse(is_allowed)
         return self._recheck_at

@@ -1,0 +1,314 @@
+"""The messages that wait in a mailbox, and the limits on the memory and credit that they use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from zmesh.base.limits import INITIAL_CREDIT_BYTES
+from zmesh.base.model import Overflow
+from zmesh.messaging.mailboxes.batches import Batch, CreditWindow, WaitingBatches
+from zmesh.messaging.mailboxes.handlers import FailureReporter
+from zmesh.messaging.outbox import Outbox, ReceivedMessage
+from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
+from zmesh.messaging.protocol.frames import AllowanceUpdate
+
+# Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
+BUFFERED_WINDOWS: Final = 4
+BLOCK = Overflow.BLOCK
+DROP_OLDEST = Overflow.DROP_OLDEST
+FAIL = Overflow.FAIL
+
+
+class Backlog:
+    """The messages that wait in one mailbox, by priority, and what happens when there are too many.
+
+    With ``Overflow.BLOCK``, a full backlog applies backpressure to this agent's senders only; with the other policies
+    it drops messages. Waiting messages return their link credit early (``BufferedBytes``), so that one slow agent does
+    not block the other agents of its node. The limit ignores durable messages, which the journal limits.
+    """
+
+    def __init__(
+        self,
+        agent_id: int,
+        limits: MailboxLimits,
+        failures: FailureReporter,
+        queue: PriorityQueue[Batch],
+        waiting: WaitingBatches,
+    ) -> None:
+        self._agent_id = agent_id
+        self._waiting = waiting
+        self._overflow = limits.overflow
+        self._buffered_bytes = limits.buffered_bytes
+        self._reporter = failures
+        self._queue = queue
+        self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
+        self._limit = limits.limit
+        self._limit_bytes = limits.limit_bytes
+        self.held = self._pressure.held  # These senders are under backpressure.
+        self.on_ready: Callable[[], None] | None = None
+
+    def __bool__(self) -> bool:
+        return self._queue.length > 0
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def __iter__(self) -> Iterator[Batch]:
+        return iter(self._queue)
+
+    @property
+    def load(self) -> int:
+        """An estimate of ``queued`` that does not visit each batch."""
+        return max(len(self._queue), self._pressure.queued) if self._queue else 0
+
+    @property
+    def queued(self) -> int:
+        return sum(batch.left for batch in self._queue)
+
+    def put(self, batch: Batch) -> int:
+        """Add a batch. Returns how many of its messages hold credit from now on."""
+        batch.agent_id = self._agent_id
+        self._waiting.add(batch)
+        if batch.is_durable:
+            self._queue.put(batch.priority, batch)
+            return batch.left
+        source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
+        # Notifying senders may buffer the queued batches, so the new batch is queued afterwards.
+        self._notify_senders(
+            self._pressure.arrived(
+                source,
+                batch.left,
+                batch.left * batch.credit_bytes,
+                batch.priority,
+                is_crowded=self._buffered_bytes.is_crowded(batch.credit_window),
+            )
+        )
+        self._queue.put(batch.priority, batch)
+        if self._overflow is not BLOCK:
+            self._drop(batch)
+        if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
+            batch.is_buffered = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes) > 0
+        return 0 if batch.is_buffered else batch.left
+
+    def put_back(self, batch: Batch) -> None:
+        """Queue the rest of a batch as a batch of its own, because all handlers are busy.
+
+        The rest may be buffered or dropped. The messages that are being handled keep the credit that they hold.
+        """
+        if not batch.count_left():
+            return
+        rest = batch.rest()
+        rest.agent_id = self._agent_id
+        self._waiting.add(rest)
+        self._queue.put_back(batch.priority, rest)
+        if not batch.is_durable:
+            self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
+        if batch.is_of_link and not batch.is_buffered:
+            self._buffered_bytes.move(rest)
+
+    def apply_limit(self, batch: Batch) -> None:
+        """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
+        if self._overflow is not BLOCK:
+            self._drop(None)
+        elif batch.origin is not None and not batch.is_durable:
+            self._notify_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
+
+    def passed(self, batch: Batch, count: int) -> None:
+        """Count messages that went straight to handlers, and tell held senders how much more they may send."""
+        if batch.origin is not None and batch.origin.outbox is not None:
+            self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
+
+    def take(self) -> Batch:
+        """Take the next batch, which keeps its credit, and counts against the limit until ``stop_counting``."""
+        batch = self._queue.take()
+        self._waiting.remove(batch)
+        return batch
+
+    def discard(self, batch: Batch) -> None:
+        """Like ``take``, for any batch that waits."""
+        self._queue.discard(batch.priority, batch)
+        self._waiting.remove(batch)
+
+    def first(self) -> Batch:
+        """The next batch, which stays in the backlog."""
+        return self._queue.next()
+
+    def remove(self, batch: Batch) -> None:
+        """Remove an empty batch, which is the first of its priority."""
+        self._waiting.remove(self._queue.take_from(batch.priority))
+
+    def stop_counting(self, batch: Batch, count: int) -> None:
+        """Stop counting messages that no longer wait, and tell senders that they may send more."""
+        if count and not batch.is_durable:
+            self._notify_senders(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
+
+    def return_credit(self, batch: Batch, count: int) -> None:
+        """Return the credit of these messages to their sender, or stop counting them as buffered."""
+        self._buffered_bytes.release(batch, count * batch.credit_bytes)
+
+    def release(self, batch: Batch, count: int) -> None:
+        """Return the credit of messages that have left. The order matters: ``stop_counting`` may buffer the batch."""
+        self.return_credit(batch, count)
+        self.stop_counting(batch, count)
+
+    def drop_unwanted(self, now: float) -> None:
+        may_end = (each for each in self._queue if each.deadline is not None or each.reply_to is not None)
+        for batch in [batch for batch in may_end if not batch.is_durable and batch.is_useless(now)]:
+            count = batch.left
+            self.discard(batch)
+            if batch.deadline is not None and now > batch.deadline:
+                self._reporter.expired(batch)
+            else:
+                for message in batch.messages:
+                    self._reporter.admit(batch, message, now)  # ``admit`` rejects and reports each message.
+            self.release(batch, count)
+
+    def call_when_ready(self, callback: Callable[[], None]) -> None:
+        """Call back once, when the agent may take another message: a reader asks, or a suspended handler returns."""
+        self.on_ready = callback
+
+    def notify_ready(self) -> None:
+        callback = self.on_ready
+        self.on_ready = None
+        if callback is not None:
+            callback()
+
+    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
+        """Drop the batches that are no longer allowed. All messages of a batch have the same sender."""
+        for batch in list(self._queue):
+            rest = list(batch.messages)
+            batch.messages = iter(rest)
+            if rest and not is_allowed(rest[0]):
+                self.discard(batch)
+                self.stop_counting(batch, len(rest))
+                self.return_credit(batch, self._reporter.refused(batch))
+
+    def close(self) -> list[Batch]:
+        """Take all batches, and release all held senders."""
+        self._notify_senders(self._pressure.free())
+        for batch in self._queue:
+            self._waiting.remove(batch)
+        return self._queue.clear()
+
+    def _notify_senders(self, full_mailboxes: list[SenderAllowance[Outbox]]) -> None:
+        for update in full_mailboxes:
+            outbox = update.source
+            if outbox.closed is not None:
+                self._pressure.forget(outbox)
+                continue
+            if update.allowance == 0:
+                self._buffer_messages_of(outbox)
+            outbox.send_control(AllowanceUpdate(self._agent_id, update.priority, update.allowance))
+
+    def _buffer_messages_of(self, outbox: Outbox) -> None:
+        """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
+        for batch in self._queue:
+            if (
+                batch.origin is not None
+                and batch.origin.outbox is outbox
+                and not batch.is_durable
+                and not batch.is_buffered
+            ):
+                self._buffered_bytes.move(batch)
+
+    def _drop(self, newest: Batch | None) -> None:
+        """Drop messages above the limit, lowest priority first. The batch ``newest`` holds no credit yet."""
+        pressure = self._pressure
+        while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
+            victim = self._victim()
+            size = max(1, victim.credit_bytes)
+            excess = max(pressure.queued - self._limit, -((self._limit_bytes - pressure.queued_bytes) // size))
+            count = min(max(1, excess), victim.left, pressure.queued)
+            dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
+            pressure.departed(count, count * victim.credit_bytes, victim.priority)
+            if victim is not newest:
+                self.return_credit(victim, count)
+            if not victim.left:
+                self.discard(victim)
+            self._reporter.overflowed(victim, dropped, notifies_sender=self._overflow is FAIL)
+
+    def _victim(self) -> Batch:
+        """The batch to drop from: the oldest or the newest of the lowest priority."""
+        oldest = self._overflow is DROP_OLDEST
+        return next(batch for batch in self._queue.lowest_first(newest=not oldest) if not batch.is_durable)
+
+
+class MailboxLimits:
+    """How much a mailbox may hold, and what happens to messages beyond that."""
+
+    __slots__ = ("buffered_bytes", "in_flight", "limit", "limit_bytes", "overflow")
+
+    def __init__(self, limit: int, overflow: Overflow, buffered_bytes: BufferedBytes, in_flight: BufferedBytes) -> None:
+        self.limit = limit
+        self.overflow = overflow
+        self.buffered_bytes = buffered_bytes
+        self.in_flight = in_flight
+        # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
+        self.limit_bytes = buffered_bytes.window_bytes // 4
+
+
+class BufferedBytes:
+    """Counts messages that wait in mailboxes without using credit: up to ``BUFFERED_WINDOWS`` for each link.
+
+    If queued messages kept their credit, one full mailbox would exhaust a link's credit and starve the other agents. A
+    second instance, ``in_flight``, counts the messages of suspended handlers. So a peer can make this node hold nine
+    windows: one by credit, and four in each instance.
+    """
+
+    def __init__(self, window_bytes: int) -> None:
+        self.window_bytes = window_bytes
+        self._limit = BUFFERED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
+        self.by_window: dict[CreditWindow, int] = {}
+        self._held_credit: dict[CreditWindow, int] = {}
+
+    def reserve(self, credit_window: CreditWindow, size: int) -> int:
+        """Count ``size`` more bytes if any room is left, even too little. Returns the previous room, or 0 if full."""
+        buffered = self.by_window.get(credit_window, 0)
+        if buffered >= self._limit:
+            return 0
+        if size:
+            self.by_window[credit_window] = buffered + size
+        return self._limit - buffered
+
+    def hold(self, credit_window: CreditWindow, size: int) -> None:
+        """Add ``size`` bytes, which may be negative, to the credit that messages hold because the buffer is full."""
+        held = self._held_credit.pop(credit_window, 0) + size
+        if held:
+            self._held_credit[credit_window] = held
+
+    def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
+        """Whether the buffer is full, and ``size`` exceeds a quarter of the remaining credit.
+
+        Limiting each agent to a fraction leaves some credit, however many agents are slow.
+        """
+        if self.by_window.get(credit_window, 0) < self._limit:
+            return False
+        return size > (self.window_bytes - self._held_credit.get(credit_window, 0)) // 4
+
+    def is_crowded(self, credit_window: CreditWindow) -> bool:
+        """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""
+        return self.by_window.get(credit_window, 0) >= self._limit // 2
+
+    def move(self, batch: Batch) -> None:
+        """Buffer a batch that holds credit, and give its credit back."""
+        size = batch.left * batch.credit_bytes
+        if self.reserve(batch.credit_window, size):
+            batch.is_buffered = True
+            batch.credit_window.release(size)
+
+    def release(self, batch: Batch, size: int) -> None:
+        """Give back what a batch holds: buffer space, or credit."""
+        if not batch.is_buffered:
+            batch.credit_window.release(size)
+            return
+        self.free(batch.credit_window, size)
+
+    def free(self, credit_window: CreditWindow, size: int) -> None:
+        if not size:
+            return
+        left = self.by_window[credit_window] - size
+        if left:
+            self.by_window[credit_window] = left
+        else:
+            del self.by_window[credit_window]

@@ -1,0 +1,277 @@
+"""Serves agents without a handler, which read their messages with ``async for`` and answer with ``Agent.reply``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final
+
+from zmesh.base.model import AgentMessage
+from zmesh.base.statistics import Counters
+from zmesh.messaging.losses import Losses
+from zmesh.messaging.mailboxes.backlog import Backlog
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.handlers import (
+    CANCELLED,
+    Answer,
+    FailureReporter,
+    ResponseSender,
+    describe_error,
+    describe_expected,
+    for_log,
+)
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
+
+logger = logging.getLogger("zmesh.handlers")
+MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the oldest is forgotten.
+
+
+class MailboxReader:
+    """Hands the messages of a backlog to the tasks that iterate over the agent, and tracks the answers they owe."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        backlog: Backlog,
+        answers: ResponseSender,
+        reporter: FailureReporter,
+        statistics: Counters,
+        losses: Losses,
+        clock: Callable[[], float],
+        *,
+        has_handler: bool,
+    ) -> None:
+        self._agent_id = agent_id
+        self._backlog = backlog
+        self._answers = answers
+        self._reporter = reporter
+        self._statistics = statistics
+        self._watched = losses.watched
+        self._clock = clock
+        self._has_handler = has_handler
+        self.waiters: deque[asyncio.Future[None]] = deque()
+        self._durable = ReadMessages(self.reply, answers.failure)
+        self.unanswered = UnansweredRequests()
+        self._is_closed = False
+
+    async def next_message(self) -> AgentMessage | None:
+        """The next message for an iterating reader; None once the agent is closed."""
+        self._durable.finish()
+        self._backlog.notify_ready()
+        while True:
+            while self._backlog:
+                batch = self._backlog.first()
+                message = self._take_from(batch)
+                if message is None or not batch.left:
+                    self._backlog.remove(batch)
+                if message is not None:
+                    if self._backlog:
+                        self.wake()  # A batch wakes only one reader, so wake the next.
+                    return message
+            if self._is_closed:
+                return None
+            if self._has_handler:
+                logger.warning(
+                    "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
+                    self._agent_id,
+                )
+            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.waiters.append(reader)
+            try:
+                await reader
+            except asyncio.CancelledError:
+                if not reader.cancelled():
+                    self.wake()  # Pass the wakeup on to another reader.
+                raise
+
+    def _take_from(self, batch: Batch) -> AgentMessage | None:
+        if batch.deadline is not None and self._clock() > batch.deadline:
+            self._backlog.release(batch, self._reporter.expired(batch))
+        for message in batch.messages:
+            batch.left -= 1
+            self._backlog.release(batch, 1)
+            if batch.reply_to is not None and not self._reporter.admit(batch, message, self._clock()):
+                continue
+            message._reply_to = batch.reply_to
+            if batch.is_durable:
+                self._durable.begin(message)
+            elif batch.reply_to is not None:
+                self.unanswered.begin(message)
+            if self._watched.callbacks:
+                self._watched.ended(message)
+            return message
+        return None
+
+    def wake(self) -> None:
+        while self.waiters:
+            reader = self.waiters.popleft()
+            if not reader.done():
+                reader.set_result(None)
+                return
+
+    def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
+        """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
+        outbox = message._reply_to
+        message._reply_to = None
+        if outbox is not None and message._is_stream and not message.is_cancelled:
+            return self.unanswered.until_ended(message, self._stream(outbox, message, payload))
+        self.unanswered.end(message)
+        if message.is_cancelled:
+            self._statistics.unwanted_replies += 1
+        elif outbox is not None:
+            self._answers.answer(outbox, message, payload)
+        return None
+
+    async def _stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
+        try:
+            await self._answers.stream(outbox, message, items)
+        except (Exception, asyncio.CancelledError) as error:
+            if not message._is_cancelled:  # Without a failure, the requester would wait until its timeout.
+                self._answers.failure(outbox, message, *(describe_expected(error) or describe_error(error)))
+            raise
+
+    def fail_unanswered(self) -> None:
+        """Fail the requests that were read but not answered, because the agent is closing."""
+        for message in self.unanswered.take_all():
+            if message._reply_to is not None:
+                text = f"agent {self._agent_id} was closed before it replied"
+                self._answers.failure(message._reply_to, message, CANCELLED, text)
+
+    def fail_unfinished_durable(self) -> None:
+        for message in self._durable.take_all():
+            self._reporter.report_closed(message, message._reply_to)
+
+    def close(self) -> None:
+        self._is_closed = True
+        while self.waiters:
+            self.wake()
+
+
+class ReadMessages:
+    """The durable message that each task has read last while it iterates over an agent.
+
+    The message is done when the task asks for the next one, or has ended.
+    """
+
+    def __init__(
+        self,
+        reply: Callable[[ReceivedMessage, bytes], object],
+        fail: Callable[[Outbox, ReceivedMessage, str, str], object],
+    ) -> None:
+        """``reply`` confirms a message that its reader has not answered, and ``fail`` reports a reader's exception."""
+        self._reply = reply
+        self._fail = fail
+        self._open: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
+        self._tasks_with_callback: dict[asyncio.Task[Any], None] = {}
+
+    def begin(self, message: ReceivedMessage) -> None:
+        """Record that the current task has read this message."""
+        self._open[asyncio.current_task()] = message
+
+    def finish(self) -> None:
+        """Finish the last message of the current task, and the messages of all tasks that have ended.
+
+        Tasks often end after one message, because ``asyncio.wait_for(anext(agent), 1)`` creates a task per call.
+        """
+        if not self._open:
+            return
+        current = asyncio.current_task()
+        for task in list(self._open):
+            if task is current or (task is not None and task.done()):
+                self._end(task)
+            elif task is not None and task not in self._tasks_with_callback:
+                self._tasks_with_callback[task] = None
+                task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[Any]) -> None:
+        """Finish the message of a task that has ended. A cancelled task's message is left to the next ``finish``."""
+        del self._tasks_with_callback[task]
+        if not task.cancelled():
+            self._end(task)
+
+    def _end(self, task: asyncio.Task[Any] | None) -> None:
+        message = self._open.pop(task, None)
+        if message is None or message._reply_to is None:
+            return
+        error = _error_of(task)
+        if error is None:
+            self._reply(message, b"")
+            return
+        outbox = message._reply_to
+        message._reply_to = None
+        logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
+        self._fail(outbox, message, *describe_error(error))
+
+    def take_all(self) -> list[ReceivedMessage]:
+        """Take the messages that are not done, because the agent is closed."""
+        unfinished = self._open
+        self._open = {}
+        return [message for message in unfinished.values() if message._reply_to is not None]
+
+
+def _error_of(task: asyncio.Task[Any] | None) -> BaseException | None:
+    """The exception that has ended a task, if one has."""
+    if task is None or not task.done():
+        return None
+    return asyncio.CancelledError() if task.cancelled() else task.exception()
+
+
+class UnansweredRequests:
+    """Requests that were read and not answered yet, so that their readers can see when the requester gives up."""
+
+    def __init__(self) -> None:
+        self._open: dict[tuple[Origin | None, int], ReceivedMessage] = {}
+        self._stream_tasks: dict[tuple[Origin | None, int], asyncio.Future[None]] = {}
+
+    def begin(self, message: ReceivedMessage) -> None:
+        """Add a request that has been read."""
+        if len(self._open) >= MAX_UNANSWERED:
+            del self._open[next(iter(self._open))]
+        self._open[message._origin, message._number] = message
+
+    def end(self, message: ReceivedMessage) -> None:
+        """Remove a request that is answered."""
+        self._open.pop((message._origin, message._number), None)
+
+    def take_all(self) -> list[ReceivedMessage]:
+        """Remove all requests, and return the requests that are not being answered with a stream."""
+        left = [message for key, message in self._open.items() if key not in self._stream_tasks]
+        self._open.clear()
+        return left
+
+    async def until_ended(self, message: ReceivedMessage, answering: Coroutine[Any, Any, None]) -> None:
+        """Send a stream as the answer. If the requester gives up, ``answering`` is cancelled."""
+        key = (message._origin, message._number)
+        self._stream_tasks[key] = asyncio.ensure_future(answering)
+        try:
+            await self._stream_tasks[key]
+        except asyncio.CancelledError:
+            self._stream_tasks[key].cancel()
+            if not message._is_cancelled:
+                raise
+        finally:
+            del self._stream_tasks[key]
+            self.end(message)
+
+    def cancel(self, outbox: Outbox, numbers: Iterable[int]) -> list[ReceivedMessage]:
+        """Mark requests as cancelled, and stop their streams. Returns the requests that were still unanswered."""
+        given_up = []
+        for number in numbers:
+            message = self._open.pop((outbox.origin, number), None)
+            if message is not None:
+                message._is_cancelled = True
+                given_up.append(message)
+            if (answering := self._stream_tasks.get((outbox.origin, number))) is not None:
+                answering.cancel()
+        return given_up
+
+    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
+        """The stream state of a request that was read, or None for any other request."""
+        message = self._open.get((outbox.origin, number))
+        return None if message is None else message.open_stream_state()
+
+    def abandon(self, outbox: Outbox) -> None:
+        """Cancel all requests that came over ``outbox``."""
+        self.cancel(outbox, [number for origin, number in self._open if origin is outbox.origin])
