@@ -274,7 +274,7 @@ async def _has_found_peer(network: AgentNetwork, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
             await network.join_network(local_addresses(network.config))
-            await network.registry.wait_for_nodes(2, timeout_s)
+            await network.registry.table.wait_for_peer(timeout_s)
     except (TimeoutError, RequestTimeout):
         return False
     return True

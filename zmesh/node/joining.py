@@ -99,12 +99,12 @@ class Joiner:
     async def _wait_for_seed(self) -> None:
         """Raises ``RequestTimeout``."""
         try:
-            await self._registry.wait_for_nodes(2, self._timeout_s)
+            await self._registry.table.wait_for_peer(self._timeout_s)
         except RequestTimeout:
             if not self._control.awaited():
                 raise
             await self._peer_finder.initial_sync.wait()  # over a slow link, a handshake takes several seconds
-            await self._registry.wait_for_nodes(2, 0.0)
+            await self._registry.table.wait_for_peer(0.0)
 
     async def _wait_for_discovered_node(self) -> None:
         """Give the nodes listed by a catalog or the DNS a moment to answer."""
@@ -113,7 +113,7 @@ class Joiner:
         with suppress(TimeoutError, RequestTimeout):
             async with asyncio.timeout(self._timeout_s):
                 if await self._peer_finder.wait_for_listing():
-                    await self._registry.wait_for_nodes(2, self._timeout_s)
+                    await self._registry.table.wait_for_peer(self._timeout_s)
 
     async def _check_other_mesh(self, seeds: Sequence[str], *, allow_other_mesh: bool) -> None:
         found = await self._pairing.other_mesh_at(seeds)

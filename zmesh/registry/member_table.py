@@ -457,6 +457,10 @@ class MeshMemberTable:
             reason = f": {why}" if why else ""
             raise RequestTimeout(f"{error_text} within {timeout_s:g} s{reason}")
 
+    async def wait_for_peer(self, timeout_s: float) -> None:
+        """Wait until another node is up, even if that node is in maintenance. Raises ``RequestTimeout``."""
+        await self.wait(lambda: len(self.records_up()) > 1, timeout_s, "no other node is up")
+
     async def wait_at_most(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> bool:
         """As ``wait``, but returns False at the timeout. For polling: finding the reason of a timeout reads files."""
         self.thread.check()
