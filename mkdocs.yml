@@ -43,7 +43,9 @@ plugins:
           paths: [.]
           options:
             extensions: [docs/api_extension.py]
-            docstring_style: null
+            docstring_style: google
+            docstring_section_style: list
+            docstring_options: {returns_multiple_items: false, returns_named_value: false, warnings: false}
             filters: ["!^_"]
             heading_level: 2
             inherited_members: true
