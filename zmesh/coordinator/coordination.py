@@ -114,7 +114,7 @@ class Coordination(Locks):
         store: StrongStore,
         plane: DataPlane,
         registry: Registry,
-        agent_manager: AgentManager,
+        messenger: AgentManager,
         request_timeout_s: float,
         dead_after_s: float,
         partitions: Partitions,
@@ -124,7 +124,7 @@ class Coordination(Locks):
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
-        self._agent_manager = agent_manager
+        self._agent_manager = messenger
         self._request_timeout_s = request_timeout_s
         self._store = store
         self._runtime = plane.runtime

@@ -120,7 +120,7 @@ class Agent:
 
     def __init__(
         self,
-        manager: AgentManager,
+        messenger: AgentManager,
         mailbox: Mailbox,
         capabilities: tuple[str, ...],
         metadata: Mapping[str, str],
@@ -138,21 +138,21 @@ class Agent:
         self._weight = weight
         self.queues: dict[str, str] = {}
         """Internal. The name of the agent's queue group in each group."""
-        self._manager = manager
-        self._thread = manager.thread
+        self._manager = messenger
+        self._thread = messenger.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
-        self._routes = MessageRoutes(manager.max_message_bytes)
+        self._routes = MessageRoutes(messenger.max_message_bytes)
         self._inline_bytes = self._routes.max_bytes
         self._by_agent = self._routes.by_agent
         self._by_capability = self._routes.by_capability
-        self._requester = manager.requester_of(self)
-        self._timeout_s = manager.request_timeout_s
-        self._max_bytes = manager.max_message_bytes
-        self._groups = manager.groups
-        self._pacer = manager.pacer
-        self._durable = manager.durable
-        self._tracing = manager.tracing
+        self._requester = messenger.requester_of(self)
+        self._timeout_s = messenger.request_timeout_s
+        self._max_bytes = messenger.max_message_bytes
+        self._groups = messenger.groups
+        self._pacer = messenger.pacer
+        self._durable = messenger.durable
+        self._tracing = messenger.tracing
         senders.add(self)
 
     async def send(
