@@ -6,15 +6,15 @@ passes its command to a node that runs on this machine, through that node's *com
 it execute the command itself.
 
 - ``start.py``: the entry points of both programs.
-- ``hash_seed.py``: gives all workers of a mesh the same order of sets.
+- ``hash_seed.py``: sets Python's hash seed, so that all workers of a mesh iterate over sets in the same order.
 - ``main.py``: ``zmesh`` as a client of the command socket. It must stay quick to import.
 - ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
 - ``node.py``: ``zmesh-node``, with its prompt.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
-- ``node_lifecycle.py``: the startup and shutdown of that code.
-- ``hang_watchdog.py``: interrupts that code if it blocks the event loop for too long.
-- ``shutdown_watchdog.py``: ends a process whose shutdown hangs in that code.
-- ``subprocesses.py``: ends the subprocesses of that code with their node.
+- ``node_lifecycle.py``: the startup and shutdown of user code.
+- ``hang_watchdog.py``: interrupts user code that blocks the event loop for too long.
+- ``shutdown_watchdog.py``: ends a process whose shutdown hangs in user code.
+- ``subprocesses.py``: ends the subprocesses of user code when their node exits.
 - ``node_log.py``: the log of ``zmesh-node``.
 - ``store_process.py``: the child process that runs the Raft replica beside ``--agent``.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.

@@ -3,8 +3,8 @@
 A signal handler raises an exception in that code. This works wherever Ctrl-C does: in Python loops, in system calls and
 in regular expressions. It does not work in C code that ignores signals, nor while another thread holds the GIL.
 
-Unless the user has set the timeout, slow code is *spared* for as long as its work can still succeed. The control thread
-decides that, and has to renew its decision, so code that holds the GIL is not spared.
+Unless the user has set the timeout, slow code is *spared* (not interrupted) for as long as its call or job can still
+succeed. The control thread has to renew that decision regularly, so code that holds the GIL is not spared.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ _log = logging.getLogger("zmesh.node")
 
 HANG_SIGNAL: Final = signal.SIGVTALRM  # Applications use SIGALRM and SIGUSR1 themselves.
 MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
-MAX_BLOCK_S: Final = 60.0  # After this time, a job moves to another worker in any program.
+# A blocking job is spared for at most this long if another worker can take it over.
+MAX_BLOCK_S: Final = 60.0
 MAX_GIL_S: Final = 8.0  # Spared code may hold the GIL for this long at a time.
 DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
@@ -48,14 +49,15 @@ class WorkerHung(Exception):
 class HangWatchdog:
     """Watches the event loop of a node without a supervisor, which has to send the signal to itself.
 
-    The control thread sends it. That thread needs the GIL, so a timer of CPU time covers regular expressions. Neither
-    counts the time for which the process or the machine is suspended.
+    The control thread sends the signal. That thread needs the GIL, so a CPU-time timer covers code that holds the GIL,
+    such as regular expressions. Neither counts the time for which the process or the machine is suspended.
     """
 
-    _fallback_limit_s = inf  # This limits code whose work has no deadline.
+    # Code whose call or job has no deadline is spared for at most this long.
+    _fallback_limit_s = inf
 
     def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
-        """A strict watchdog spares nothing."""
+        """With ``is_strict``, blocking code is always interrupted at the timeout."""
         runtime = node_of(network).plane.runtime
         runtime.max_block_s = 0.0 if is_strict else MAX_BLOCK_S + REPLACEMENT_S
         self._is_strict = is_strict
@@ -67,8 +69,9 @@ class HangWatchdog:
         self._begin_interval()
 
     def _begin_interval(self) -> None:
-        """Note that the loop runs. pydevd, the debugger of VS Code and PyCharm, also stops the control thread."""
+        """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
+        # pydevd, the debugger of VS Code and PyCharm, also stops the control thread, so it is detected in advance.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False
@@ -95,7 +98,7 @@ class HangWatchdog:
         return self._timers.next_idle_check(now)
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
-        """Runs on the control thread. It logs the stack itself, because incidents are logged by the blocked loop."""
+        """Handle a blocked loop on the control thread. The stack is logged directly, since incidents need the loop."""
         is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
         if is_near_limit and not self._is_strict and self._spared_until != inf:
             self._spared_until = self._spare(frame)
@@ -107,7 +110,7 @@ class HangWatchdog:
         self._enforce(blocked_s)
 
     def _spare(self, innermost: FrameType | None) -> float:
-        """Until when to spare the blocking code: 0 if its work has failed, and infinity if it is in a debugger."""
+        """Return until when to spare the blocking code: 0 if its deadline has passed, and infinity in a debugger."""
         now = time.monotonic()
         deadline = self._ticked_at + self._fallback_limit_s
         for frame, _ in walk_stack(innermost):
@@ -148,6 +151,6 @@ class HangWatchdog:
 
 
 def _exec_without_timer(execute: Callable[..., None], *args: object, **kwargs: object) -> None:
-    """The timer survives ``exec`` but its handler does not, so the signal would kill the new program."""
+    """Stop the timer before ``exec``. It would outlive its signal handler, and so kill the new program."""
     signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     execute(*args, **kwargs)

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.node")
 
-STOP_TIMEOUT_S: Final = 10.0  # for the stop() of each object, and for the shutdown code of each lifespan
+# This limits each object's ``stop()``, and the shutdown code of each lifespan.
+STOP_TIMEOUT_S: Final = 10.0
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
 
@@ -85,12 +86,14 @@ async def _start(
         if definition.start is not None:
             agent = await register(network, definition, before=manager.begin_startup)
             started[position] = agent
-        if definition.stop is not None:  # it is also called if ``start`` fails
+        # Register ``stop`` first, so that it is also called if ``start`` fails.
+        if definition.stop is not None:
             stack.push_async_callback(_stop, definition)
         if definition.start is not None:
             await _call_start(definition, definition.start, started[position])
 
-    if watchdog is not None:  # startup and shutdown code may block, for example to load a model
+    # The watchdog does not cover startup and shutdown code, which may block, for example to load a model.
+    if watchdog is not None:
         stack.enter_context(watchdog.watching())
     agents = [
         started.get(position) or await register(network, definition)
@@ -104,7 +107,7 @@ async def _start(
 async def register(
     network: AgentNetwork, definition: AgentDefinition, before: Callable[[int], None] | None = None
 ) -> Agent:
-    """Register an agent. ``before`` is called with its id first. Raises ``ConfigurationError``."""
+    """Register an agent. ``before`` is called with the agent's id first. Raises ``ConfigurationError``."""
     agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
     if before is not None:
         before(agent_id)
@@ -191,7 +194,8 @@ async def _wait_for_shutdown(task: asyncio.Task[None], what: str) -> None:
 async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: StopRequest) -> AsyncIterator[None]:
     """Run a lifespan in a task of its own, because a task group must be entered and left in one task.
 
-    If it fails while the node serves, as such a group does with its tasks, the node stops with ``NetworkError``.
+    If the lifespan fails while the node is serving, for example because a task in its group has raised, the node stops
+    with ``NetworkError``.
     """
     name = f"{lifespan.__module__}.{lifespan.__name__}()"
     started: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -20,15 +20,17 @@ if TYPE_CHECKING:
     from zmesh import Incident
 
 NODE: Final = "zmesh.node"  # the source of the node's own events
-DEFAULT_LEVEL: Final = "warning"  # of ``logging``; the node's own events are shown from INFO on
-MARKERS: Final = ("+ ", "- ", "? ", "! ")  # the lines of reports begin with one; in a log, the level replaces it
+# This is the default level of ``logging``. The node's own events are shown from INFO up.
+DEFAULT_LEVEL: Final = "warning"
+# A report's lines may begin with one of these markers. In the log, the level replaces the marker.
+MARKERS: Final = ("+ ", "- ", "? ", "! ")
 ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_failed")
 
 
 class NodeLog:
-    """Writes the events of a node. ``level`` is the one that the user has chosen, or "" for the default.
+    """Writes the events of a node. ``level`` is the log level that the user has chosen, or "" for the default.
 
-    In a worker process, ``worker`` is its short name. It is appended to each source, as in ``app[worker-2]``.
+    In a worker process, ``worker`` is the worker's short name, which follows each source, as in ``app[worker-2]``.
     """
 
     def __init__(self, console: Console, level: str, worker: str = "") -> None:
@@ -69,7 +71,7 @@ class NodeLog:
                 self.console.lines([self._formatter.format(record)])
 
     def incident(self, incident: Incident) -> None:
-        """Write an incident. The line ends with its kind, under which the manual explains it."""
+        """Write an incident. The line ends with the incident's kind, so that users can look it up in the manual."""
         times = f" ({incident.count} times)" if incident.count > 1 else ""
         reason = incident.reason.removeprefix(f"{incident.source}: ")  # the line begins with the source
         report = replace(incident_report(incident), lines=[f"{reason}{times} [{incident.kind}]"])
@@ -78,10 +80,10 @@ class NodeLog:
 
 
 def _is_no_incident(record: logging.LogRecord) -> bool:
-    """The library logs each incident too, which would repeat the event."""
+    """Filter out the library's log records of incidents, which ``NodeLog.incident`` already writes."""
     return not hasattr(record, "zmesh_incident")
 
 
 def _is_no_mdns_warning(record: logging.LogRecord) -> bool:
-    """zeroconf warns of each interface without multicast. If mDNS does not work at all, that is an incident."""
+    """Filter out zeroconf's warnings about interfaces without multicast. A total failure of mDNS is an incident."""
     return record.name != "zeroconf" or record.levelno > logging.WARNING

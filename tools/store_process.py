@@ -1,9 +1,9 @@
 """The *store node* ``MACHINE/store``: a child process of ``zmesh-node --agent`` that runs the machine's Raft replica.
 
 Threads that compute, a C call that holds the GIL, and a handler that blocks the event loop all stall a replica in the
-same process, and with it every job and lock of the machine. The store node runs no user code, and the other nodes
-leave the replica to it because of its name (``zmesh/state/strong/placement.py``). A supervisor of ``--workers`` needs
-none, because it runs no user code itself.
+same process, and with it every job and lock of the machine. The store node runs no user code, and the other nodes leave
+the replica to it because of its name (``zmesh/state/strong/placement.py``). A supervisor of ``--workers`` needs no
+store node, because it runs no user code itself.
 
 The child reads its settings from standard input, and writes its incidents to standard output.
 """
@@ -40,17 +40,22 @@ _log = logging.getLogger("zmesh.node")
 
 # The child gets this process's import path, so that both use the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
-CHECK_S: Final = 1.0  # at least, between two checks whether a store node is needed
-MAX_BACKOFF_S: Final = 60.0  # between two starts of a store node that keeps failing
-STOP_S: Final = 8.0  # to hand over a vote and leave; then it is killed
-STOP: Final = b"stop"  # without this, the end of standard input means that the parent has crashed
-FORWARDED: Final = ("strong_", "corrupt_", "repaired_", "internal_")  # the parent notices other incidents itself
+# This is the shortest interval between two checks whether a store node is needed.
+CHECK_S: Final = 1.0
+# This is the longest delay before a failing store node is restarted.
+MAX_BACKOFF_S: Final = 60.0
+# The store node has this long to hand over its vote and leave, before it is killed.
+STOP_S: Final = 8.0
+# The parent sends this to stop the child. If standard input ends without it, the parent has crashed.
+STOP: Final = b"stop"
+# The child forwards the incidents whose kinds have these prefixes. The parent notices all others itself.
+FORWARDED: Final = ("strong_", "corrupt_", "repaired_", "internal_")
 
 
 class StoreProcess:
     """Starts the store node when this node runs a replica, and restarts it with backoff.
 
-    Until it is up, and whenever it is down, this node runs the replica itself.
+    Whenever the store node is not running, this node runs the replica itself.
     """
 
     def __init__(self, network: AgentNetwork, report: Callable[[Incident], None]) -> None:
@@ -59,7 +64,10 @@ class StoreProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     async def run(self, *, is_used: bool) -> None:
-        """Run until cancelled. On the founder, ``is_used`` starts the store node before work can block this one."""
+        """Keep a store node running whenever it is needed, until cancelled.
+
+        With ``is_used``, the machine with the root CA key starts it at once, before user code can block this process.
+        """
         if not await asyncio.to_thread(self._is_reachable):
             return
         is_expected = is_used and self._network.info().has_authority
@@ -81,7 +89,7 @@ class StoreProcess:
                 return
 
     def _is_reachable(self) -> bool:
-        """Whether other machines can dial a further node. A fixed port or a mapping suggests a firewall or a NAT."""
+        """Whether other machines could dial the store node. A fixed or advertised port suggests a firewall or a NAT."""
         config = self._network.config
         is_fixed = bool(parse_listen(config.listen)[1] or config.advertise)
         return not is_fixed or keystore_of(config.with_changes(mesh=self._network.info().mesh)).is_alone()
@@ -92,7 +100,8 @@ class StoreProcess:
             return False
         records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
         if self._name in records or any(record.replicas is None for record in records.values()):
-            return False  # beside earlier versions, a replica stays with the node that it is named after
+            # A store node exists, or the mesh has an earlier version, for which a replica cannot change its node.
+            return False
         return is_expected or bool(records[self._network.node_id].replicas)
 
     @property
@@ -136,7 +145,7 @@ class StoreProcess:
 
     def _write(self, data: bytes) -> None:
         if self._process is not None and self._process.stdin is not None:
-            with contextlib.suppress(OSError):  # it has exited
+            with contextlib.suppress(OSError):  # The child may have exited.
                 self._process.stdin.write(data)
 
     async def close(self) -> int:
@@ -152,7 +161,8 @@ class StoreProcess:
 
 def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start the child, and return it with its output. asyncio's subprocesses would end with the event loop."""
-    # Not a pipe: uvloop closes a pipe's descriptor twice, and another thread may have reused the number in between.
+    # Use a socket, because uvloop closes a pipe's descriptor twice, and another thread may have reused the number in
+    # between.
     ours, theirs = socket.socketpair()
     with theirs:
         try:
@@ -162,7 +172,8 @@ def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.
         except OSError:
             ours.close()
             raise
-    if process.stdin is not None:  # a fork that kept it open would hide this process's crash from the child
+    # Forks must close this pipe. Otherwise, they would hide this process's crash from the child.
+    if process.stdin is not None:
         direct_descriptors.add(process.stdin.fileno())
     return process, ours
 
@@ -183,12 +194,13 @@ def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
 
 def main() -> int:
     """The program of the store node."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent gets them too, and decides
+    # The parent gets these signals too, and decides when the child stops.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     logging.getLogger().addHandler(logging.NullHandler())
     try:
         with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as parent:  # a buffer might swallow ``STOP``
-            config = pickle.load(parent)  # noqa: S301 - it comes from the parent
+            config = pickle.load(parent)  # noqa: S301 - The data comes from the parent process.
     except (EOFError, pickle.UnpicklingError):  # the parent has crashed
         return 1
     return zmesh.run(_serve(config))
@@ -203,7 +215,7 @@ async def _serve(config: NetworkConfig) -> int:
         await network.join_network(local_addresses(config), allow_other_mesh=True)
     except NetworkError as error:
         if any(node.node_id == config.node_id for node in keystore_of(config).running()):
-            return 0  # another process of this machine was quicker
+            return 0  # Another process of this machine has started a store node first.
         sys.stderr.write(f"{config.node_id}: {error}\n")
         return 1
     forwarding = asyncio.ensure_future(_forward_incidents(network))
@@ -217,7 +229,8 @@ async def _serve(config: NetworkConfig) -> int:
 
 def _wait_for_parent(stop: Callable[[], object]) -> None:
     if os.read(sys.stdin.fileno(), len(STOP)) != STOP:
-        os._exit(1)  # as the parent did: the next process of this machine takes the replica at once
+        # The parent has crashed. Exit immediately, so that the machine's next process can take over the replica.
+        os._exit(1)
     stop()
 
 

@@ -19,13 +19,16 @@ from typing import Final
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.portability import mark_descendants, signal_marked
 
-TERMINATE_S: Final = 1.0  # between SIGTERM and SIGKILL
-KILL_S: Final = 5.0  # for killed processes to be gone; the kernel may hold one longer, as on a hung disk
-POOL_EXIT_S: Final = 2.0  # for the processes of ``multiprocessing`` to finish, once Python is exiting
+# A process has this long to exit after SIGTERM, before it gets SIGKILL.
+TERMINATE_S: Final = 1.0
+# The guard waits this long for killed processes to disappear. A process that waits for a hung disk may take longer.
+KILL_S: Final = 5.0
+# Once Python is exiting, the processes of ``multiprocessing`` have this long to finish.
+POOL_EXIT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
-# A waiting shell needs a fraction of the memory of Python, which starts only when the pipe has closed.
+# The guard waits as a shell, which needs far less memory than Python. Python starts only when the pipe has closed.
 GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _ || exec "$@"', "zmesh-guard")
-# Starts its arguments as an orphan with the same input, and prints that process's id.
+# This shell runs its arguments as an orphan process with the same standard input, and prints the orphan's pid.
 DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null & echo $!', "sh")
 GUARD_PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from zmesh.tools.subprocesses import end_marked; "
@@ -34,7 +37,7 @@ GUARD_PROGRAM: Final = (
 
 
 def start_guard(*, detached: bool = False) -> None:
-    """Call this before the user's code is imported. It does nothing on a system that lacks the means.
+    """Start the guard process, if the system supports it. Call this before the user's code is imported.
 
     A detached guard is not a child, so ``os.wait`` in the user's code does not wait for it. An ancestor must reap it.
     """
@@ -43,9 +46,10 @@ def start_guard(*, detached: bool = False) -> None:
         return
     owner = os.getpid()
     reader, writer = os.pipe()
-    direct_descriptors.add(writer)  # a fork that kept it open would hide the end of this process
+    # Forks must close this pipe. Otherwise, they would hide this process's exit from the guard.
+    direct_descriptors.add(writer)
     command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(owner), *sys.path]
-    with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # an image may have no shell
+    with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # A container may have no shell.
         # In a session of its own, the guard survives a SIGKILL to the process group.
         if detached:
             child = None
@@ -65,7 +69,10 @@ def start_guard(*, detached: bool = False) -> None:
 
 
 def limit_wait_for_pools() -> None:
-    """Call this last. Python waits for the processes of ``multiprocessing`` at exit, however long their tasks take."""
+    """Kill the processes of ``multiprocessing`` after ``POOL_EXIT_S``.
+
+    Call this last. At exit, Python would otherwise wait for them, however long their tasks take.
+    """
     multiprocessing = sys.modules.get("multiprocessing")
     for child in multiprocessing.active_children() if multiprocessing else ():
         timer = threading.Timer(POOL_EXIT_S, child.kill)
@@ -74,7 +81,7 @@ def limit_wait_for_pools() -> None:
 
 
 def end_marked(mark: int, owner: int) -> None:
-    """The program of the guard. The owner is spared, because it may have executed itself again for its hash seed."""
+    """End all marked processes except the owner, which may have re-executed itself to set its hash seed."""
     spared = (owner, os.getpid())
     signal_marked(mark, signal.SIGTERM, spared)
     for signum, limit_s in ((0, TERMINATE_S), (signal.SIGKILL, KILL_S)):

@@ -52,18 +52,19 @@ class CommonSettings:
     mesh: str | None = None
     home: Path | None = None
     bootstrap: tuple[str, ...] = ()
-    discover: tuple[str, ...] = field(default=(), repr=False)  # may have a token or password
+    discover: tuple[str, ...] = field(default=(), repr=False)  # The URLs may contain credentials.
     mdns: bool = True
     unix_sockets: bool = True
     tls: bool = False
-    strong: str | None = field(default=None, repr=False)  # it may have a password
+    strong: str | None = field(default=None, repr=False)  # The URL may contain a password.
     preset: PresetName = "lan"
     json: bool = False
     log_level: str = "error"
 
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
-        # The variables have already been read. ``NetworkConfig`` must not apply those for a node to a client.
+        # The environment variables have already been read. ``PLAIN_SETTINGS`` keeps ``NetworkConfig`` from reading them
+        # again, and applying a node's variables to a client.
         names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
         own = {name: getattr(self, name) for name in names}
         return NetworkConfig(**PLAIN_SETTINGS | own)
@@ -87,7 +88,8 @@ class NodeSettings(CommonSettings):
     grace_period_s: float | None = None
     hang_timeout_s: float | None = None
     worker_memory_limit: int | None = None
-    log_level: str = ""  # by default, the node's own events have another level than the rest: see ``NodeLog``
+    # "" selects the defaults of ``NodeLog``, which differ between the node's own events and other records.
+    log_level: str = ""
     http: str | None = None
     http_certificate: str | None = None
     http_key: str | None = None
@@ -108,11 +110,11 @@ class NodeSettings(CommonSettings):
 
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
-        # zero-argument super() does not work in a dataclass with slots before Python 3.14
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
         own["grace_period_s"] = self.grace_period_s
         own["store_limit_bytes"] = self.store_limit_bytes
         own["hang_timeout_s"] = self.hang_timeout_s
+        # Zero-argument super() does not work in a dataclass with slots before Python 3.14.
         return CommonSettings.network_config(self).with_changes(
             node_id=self.name,
             listen=self.listen,
@@ -131,7 +133,8 @@ class ClientSettings(CommonSettings):
     """The settings of ``zmesh``."""
 
     timeout: float = 10.0
-    listen: str | None = None  # the setting of this machine's nodes: a client uses their interface, with free ports
+    # This is the address of this machine's nodes. A client listens on the same interface, but on free ports.
+    listen: str | None = None
 
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
@@ -189,7 +192,8 @@ class Parser(argparse.ArgumentParser):
         """Raise the message as a ``ConfigurationError``."""
         words = self._words
         self._words = []
-        if "arguments are required" in message:  # an argument may be there, but was taken for an option
+        # The missing argument may have been mistaken for an option.
+        if "arguments are required" in message:
             for word in words[: words.index("--") if "--" in words else None]:
                 self._check_known(word)
         for option, value in pairwise(words):
@@ -204,7 +208,8 @@ class Parser(argparse.ArgumentParser):
             first = args[0] if args else "-"
             args = [default, *args] if first.startswith("-") and first not in ("-h", "--help") else args
         self._words = list(args or ())
-        if self._subparsers is not None and args and args[0][:1] == "-":  # else the command would seem missing
+        # Report an unknown leading option here, because argparse would say that the command is missing.
+        if self._subparsers is not None and args and args[0][:1] == "-":
             self._check_known(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
         lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
@@ -235,7 +240,7 @@ class Parser(argparse.ArgumentParser):
         self.error(f"unknown argument {flag!r}{advice}")
 
     def _advice(self, word: str) -> str:
-        """Advice about a superfluous word."""
+        """Return the hint for an unexpected positional argument."""
         if self.prog == NODE_PROGRAM:
             if word == "join" or word.startswith("zmesh1."):
                 return f": to join a mesh, write '{NODE_PROGRAM} --join STRING'"
@@ -262,7 +267,8 @@ class Parser(argparse.ArgumentParser):
 
 
 NODE_PROGRAM = "zmesh-node"
-_FOREIGN_COMMANDS = {  # commands of other tools, and their equivalents here
+# This maps commands that users know from other tools to their equivalents in zmesh.
+_FOREIGN_COMMANDS = {
     "help": "zmesh --help",
     "version": "zmesh --version",
     **dict.fromkeys(("list", "ls", "nodes", "peers", "status"), "zmesh members"),
@@ -274,7 +280,7 @@ _FOREIGN_COMMANDS = {  # commands of other tools, and their equivalents here
 
 
 def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
-    """Add a flag for each setting, whose help names the variable and the key."""
+    """Add a flag for each setting. Its help names the environment variable and the key in the configuration file."""
     for setting in settings:
         described = f"{setting.help} [{setting.variable}{', ' + setting.key if setting.in_file else ''}]"
         if setting.kind is ValueKind.SWITCH:
@@ -311,8 +317,8 @@ def check_utf_8(text: str) -> str:
 class Argument(msgspec.Struct, frozen=True):
     """An argument of a command, or an option if its name begins with dashes.
 
-    At the prompt, only the commands of a group, such as ``state get``, have options, and those that ask for them. For
-    other commands, a word with dashes is text.
+    At the prompt, options are parsed only for the commands of a group, such as ``state get``, and for commands with
+    ``has_prompt_options``. Other commands treat a word with dashes as text.
     """
 
     name: str
@@ -333,21 +339,21 @@ class Argument(msgspec.Struct, frozen=True):
 
     @property
     def is_list(self) -> bool:
-        """Whether it takes several words."""
+        """Whether the argument takes several words."""
         return self.options.get("nargs") in ("*", "+")
 
     @property
     def usage(self) -> str:
-        """Its form in the usage line."""
+        """The argument's form in the usage line."""
         text = f"{self.metavar}..." if self.is_list else self.metavar
         return f"[{text}]" if self.is_optional else text
 
     def add_to(self, parser: argparse._ActionsContainer) -> None:
-        """Add it to an argparse parser."""
+        """Add the argument to an argparse parser."""
         given = dict(self.options)
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
-        # Unlike a positional argument with nargs="?", one that is not required can still follow an option.
+        # A positional argument with required=False can follow an option, which nargs="?" does not allow.
         is_required = given.pop("required", None)
         action = parser.add_argument(self.name, help=self.help, **given)
         if is_required is not None:
@@ -375,24 +381,32 @@ class Command(msgspec.Struct, frozen=True):
     """One command. ``state get`` is the command ``get`` of the group ``state``.
 
     ``run(context, **arguments)`` works with a running network. ``on_disk(settings, **arguments)`` works with the files
-    of this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if there is none or it
-    returns None.
+    of this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if ``on_disk`` is not
+    set or returns None.
     """
 
     name: str
     help: str
-    arguments: tuple[Argument | tuple[Argument, ...], ...] = ()  # at most one of those in an inner tuple may be given
+    # The arguments in an inner tuple are mutually exclusive.
+    arguments: tuple[Argument | tuple[Argument, ...], ...] = ()
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
-    in_node: Callable[..., Reports] | None = None  # like ``run``, for a node that has locked its files
-    alone: Callable[..., Iterable[Report]] | None = None  # like ``on_disk``, after no node has answered
-    listed_as: str = ""  # the JSON name for the list of reports at the prompt; empty if there is always one report
+    # If a running node has locked the files that ``on_disk`` needs, that node calls this like ``run``.
+    in_node: Callable[..., Reports] | None = None
+    # If no node answers, this fallback is called like ``on_disk``.
+    alone: Callable[..., Iterable[Report]] | None = None
+    # This is the JSON key for the list of reports at the prompt. It is empty if there is always one report.
+    listed_as: str = ""
     in_shell: bool = True
-    has_prompt_options: bool = False  # at the prompt it is typed as in a shell, like the commands of a group
-    needs_node: bool = False  # only a running node of this machine can execute it; it never joins the mesh
-    # Names the files of the caller that these arguments refer to. ``run`` gets their contents by name, as ``files``.
+    # At the prompt, the command takes options as it does in a shell.
+    has_prompt_options: bool = False
+    # Only a running node of this machine can execute the command, so ``zmesh`` never joins the mesh for it.
+    needs_node: bool = False
+    # Given the parsed arguments, this returns the names of the caller's files to read. ``run`` gets their contents by
+    # name, as ``files``.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
-    is_endless: bool = False  # runs until interrupted, so the prompt, which waits for each command, does not have it
+    # The command runs until interrupted. The prompt waits for each command, and so does not offer it.
+    is_endless: bool = False
 
     def all_arguments(self) -> Iterator[Argument]:
         """All arguments, including those in tuples."""
@@ -460,7 +474,8 @@ seconds = parse_as(_seconds, f"{ValueKind.SECONDS.value}, or a time such as 90m,
 whole_number = parse_as(count, ValueKind.COUNT.value)
 SWITCH = {"action": "store_true"}
 
-COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import
+# Modules add their commands to this table when they are imported.
+COMMANDS: dict[str, Command] = {}
 # The first words of all commands, by task. Help and documentation list them in this order.
 TOPICS = {
     "everyday": ("functions", "call", "jobs", "members", "agents", "invite", "doctor"),
@@ -506,7 +521,8 @@ GROUPS = {
     "authority": "manage the mesh's certificate authority (CA): list, delegate, back up and restore it",
     "raft": "manage the Raft store and its voters",
 }
-DEFAULTS = {"jobs": "list"}  # the command that a group's name means alone
+# A group's name without a subcommand runs this subcommand.
+DEFAULTS = {"jobs": "list"}
 
 RunT = TypeVar("RunT", bound=Callable[..., Reports])
 OnDiskT = TypeVar("OnDiskT", bound=Callable[..., Iterable[Report] | None])

@@ -9,6 +9,6 @@ a fork server that has imported zmesh, but no user code: they start quickly, and
 - ``channel``: the messages between the supervisor and a worker.
 - ``fork_server``: the program that forks workers, and reports their exits.
 - ``worker``: the program of a worker.
-- ``heartbeat`` and ``monitor``: the worker's and the supervisor's side of the detection of hangs.
-- ``reloader``: watches the source files for ``--reload``, and follows a link to the current release.
+- ``heartbeat`` and ``monitor``: the worker's and the supervisor's side of hang detection.
+- ``reloader``: watches the source files for ``--reload``, and follows a symbolic link to the current release.
 """

@@ -32,8 +32,10 @@ INTERRUPT_TIMEOUT_S: Final = 2.0  # The loop must run again this soon after the 
 EVICTION_TIMEOUT_S: Final = 5.0  # An unavailable store may delay the kill by this much.
 LATE_STOP_S: Final = 10.0  # Jobs are evicted this long after the grace period, before the shutdown watchdog exits.
 CPU_SAMPLE_S: Final = 2.0
-GIL_WAKEUPS: Final = 10  # A thread that waits for the GIL wakes up every 5 ms, so it reaches this even under load.
-COMPUTING_TICKS: Final = 4  # A thread that only waits for the GIL uses about one tick of CPU time per sample.
+# A thread that wakes up this often is waiting for the GIL. Such a thread wakes every 5 ms, so load does not hide it.
+GIL_WAKEUPS: Final = 10
+# A thread with this many CPU ticks per sample is computing. Waiting for the GIL takes only about one tick.
+COMPUTING_TICKS: Final = 4
 # A thread whose innermost frame is in one of these files has released the GIL.
 WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")
 
@@ -41,12 +43,12 @@ WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py
 class HangMonitor:
     """Reads one worker's heartbeat at the idle checks of the supervisor.
 
-    At the limit, one signal makes the worker dump its stacks and interrupt the blocking code. If the loop then runs
-    again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
+    At the hang timeout, a signal makes the worker dump its stacks and interrupt the blocking code. If the loop then
+    runs again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
     """
 
     def __init__(self, network: AgentNetwork, worker: WorkerProcess, on_spared: Callable[[], None]) -> None:
-        """``on_spared`` is called when a worker reaches the limit, but spares the code that blocks it."""
+        """``on_spared`` is called when a worker reaches the hang timeout, but lets the blocking code continue."""
         self._on_spared = on_spared
         self._node = node_of(network)
         self._timers = self._node.plane.runtime.timers
@@ -135,7 +137,7 @@ async def _computing_thread(pid: int) -> int | None:
 
 
 def _lock_waits(pid: int) -> dict[int, int]:
-    """How often each thread of a process has slept, by its id. Omits those that now wait for anything but a lock."""
+    """Count the voluntary context switches of each thread that is running or waiting for a lock, by thread id."""
     waits = {}
     with contextlib.suppress(OSError, IndexError):
         for thread in (PROC / f"{pid}/task").iterdir():
@@ -145,7 +147,7 @@ def _lock_waits(pid: int) -> dict[int, int]:
 
 
 def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_known: bool) -> list[list[SourceLine]]:
-    """From the output of ``faulthandler``: the stack of the signalled thread, or else all that may hold the GIL."""
+    """Parse a ``faulthandler`` dump. Returns the signalled thread's stack, or every stack that may hold the GIL."""
     stacks = []
     for thread in dump.decode("unicode_escape", errors="replace").split("\n\n"):
         frames = re.findall(r'File "(.*)", line (\d+) in (.*)', thread)[::-1]

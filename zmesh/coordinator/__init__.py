@@ -1,10 +1,11 @@
 """The Network Coordinator: reacts to changes of the membership, and runs work on exactly one node of the mesh.
 
-It has two halves. The first belongs to every node: it applies the membership's events to the links and the registry,
-recognises partitions, and drains the node for maintenance. The second is ``network.coordinator``, which is built on
-the Raft store and imported with it, on first use. Its singletons, periodic work and keyed agents share one idea: a
-node may work only while it holds a lease. Leases are long, so that a blocked event loop keeps its work. Failover is
-still quick, because the next node revokes the lease of one that seems dead (docs/design/15-work-done-once.md).
+The package has two halves. The first belongs to every node: it applies the membership's events to the links and the
+registry, recognises partitions, and drains the node for maintenance. The second is ``network.coordinator``, which is
+built on the Raft store and imported with it, on first use. Its singletons, periodic tasks and keyed agents share one
+idea: a node may work only while it holds a lease. Leases are long, so that a blocked event loop keeps its work.
+Failover is still quick, because the next node revokes the lease of a node that seems dead
+(docs/design/15-work-done-once.md).
 
 On every node:
 
@@ -15,8 +16,8 @@ On every node:
 
 On the Raft store:
 
-- ``coordination``: ``Coordination``, which is ``network.coordinator``: locks, elections, and the entry to the rest.
-- ``singletons``: work that one node does at a time.
+- ``coordination``: ``Coordination``, which is ``network.coordinator``: locks, elections, and the features below.
+- ``singletons``: tasks that run on one node at a time.
 - ``periodic``: a singleton that runs a function at an interval.
 - ``keyed/``: virtual actors, which are addressed by a key and spread over the nodes.
 - ``leases``: adapts how long the renewal of a lease is valid.

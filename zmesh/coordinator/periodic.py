@@ -1,7 +1,7 @@
-"""Periodic work: ``Coordination.every``. It is a singleton whose holder runs a function at each interval.
+"""Periodic tasks (``Coordination.every``): singletons whose lease holder runs a function at each interval.
 
-The time of the next run is in the Raft store. So a take-over skips no run, and repeats one that was interrupted,
-within the limits of ``crash_backoff.py``.
+The time of the next run is in the Raft store. So a failover skips no run, and repeats an interrupted run, within the
+limits of ``crash_backoff.py``.
 """
 
 from __future__ import annotations
@@ -30,9 +30,12 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
 
-COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
-MAX_ATTEMPTS: Final = 3  # at one run; from then on each run has one, until one ends
-MAX_SKIPPED: Final = 8  # intervals between two such runs
+# The node that runs a task has this long to store its interval, before other nodes compare theirs.
+COMPARE_AFTER_S: Final = 2.0
+# A run that crashes its process this often is abandoned. Later runs get one attempt each, until a run finishes.
+MAX_ATTEMPTS: Final = 3
+# This is the longest backoff of a task that keeps crashing.
+MAX_BACKOFF_INTERVALS: Final = 8
 UNITS_S: Final = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 MIN_INTERVAL_S: Final = 0.1
 MAX_INTERVAL_S: Final = 366 * 86_400.0
@@ -57,12 +60,17 @@ def parse_interval(interval: object) -> float:
 
 
 class Schedule(msgspec.Struct, array_like=True, frozen=True):
-    """The entry for periodic work in the Raft store."""
+    """A periodic task's entry in the Raft store.
 
-    due_ms: int  # when the next run is due, by the wall clock
-    is_running: bool = False  # that run has begun, and has not ended
-    interval_ms: int = 0  # on the node that does the work; 0 if its version of zmesh does not store it
-    source: str = ""  # the file of the function, without the directory; "" if the work was given a name
+    ``due_ms`` is the wall-clock time of the next run, and ``is_running`` says that this run has started and not ended.
+    ``interval_ms`` is the lease holder's interval, or 0 if its version of zmesh does not store that. ``source`` is the
+    base name of the function's file, or "" if the task has an explicit name.
+    """
+
+    due_ms: int
+    is_running: bool = False
+    interval_ms: int = 0
+    source: str = ""
 
 
 class Periodic:
@@ -84,7 +92,6 @@ class Periodic:
         wall_ms: Callable[[], int],
         incidents: IncidentLog,
     ) -> None:
-        """``source``: see ``Schedule``."""
         self._name = name
         self._interval_ms = max(1, round(interval_s * 1000))
         self._function = function
@@ -95,12 +102,13 @@ class Periodic:
         self._wall_ms = wall_ms
         self._incidents = incidents
         self._tasks = Tasks(incidents)
-        self._ended: tuple[int, Schedule] | None = None  # an ended run that may be stored as running; the next
+        # Until the end of a run is stored, this holds the run's due time and the next schedule.
+        self._ended: tuple[int, Schedule] | None = None
 
     async def compare(self, offer: Singleton) -> None:
-        """Report if another node does work of this name at another interval, or with a function of another file.
+        """Report an incident if another node runs a task of this name at another interval, or from another file.
 
-        Most likely that is different work.
+        Most likely, two different tasks have the same name by accident.
         """
         value = StrongValue(self._store, self._key)
         data = None
@@ -138,7 +146,8 @@ class Periodic:
         try:
             with suppress(LockLost):
                 await self._run_schedule(term, ending)
-            await term.lost()  # this node notices the loss later than the store
+            # The store has rejected a write. Wait until this node also notices that the lease is lost.
+            await term.lost()
         finally:
             watching.cancel()
             self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
@@ -147,23 +156,24 @@ class Periodic:
         schedule = await self._take_over(term)
         while True:
             if not schedule.is_running:
-                left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # the clock may have been set back
+                left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # The clock may have been set back.
                 await asyncio.sleep(max(0, left_ms) / 1000)
-            await self._backoff.wait_for_backoff(self._spacing_s)
+            await self._backoff.wait_for_backoff(self._backoff_s)
             due_ms = schedule.due_ms
             await self._write(term, self._schedule(due_ms, is_running=True), self._backoff.start_writes(term, due_ms))
             await self._run_once(term, ending, due_ms)
-            schedule = self._schedule(self._following(due_ms))
+            schedule = self._schedule(self._next_due_ms(due_ms))
             self._ended = due_ms, schedule
             await self._write(term, schedule, self._backoff.clearing_writes(has_ended=True))
             self._ended = None
             self._backoff.cleared(has_ended=True)
 
     async def _take_over(self, term: Lock) -> Schedule:
-        """The schedule to continue with. A run that was begun is waited for, repeated or given up."""
+        """Return the schedule to continue with. The previous holder's open run is awaited, repeated or abandoned."""
         deadline = self._store.clock() + self._interval_ms / 1000
         while True:
-            last = self._backoff.last  # before the schedule: a late run changes both at once
+            # Read the last attempt before the schedule, because a run that finishes late changes both at once.
+            last = self._backoff.last
             schedule = await self._read(term)
             if not schedule.is_running or last is None or last.due_ms != schedule.due_ms:
                 return schedule
@@ -179,21 +189,21 @@ class Periodic:
                 "kills"
             )
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
-            schedule = self._schedule(self._following(schedule.due_ms))
+            schedule = self._schedule(self._next_due_ms(schedule.due_ms))
             await self._write(term, schedule)
         return schedule
 
-    def _spacing_s(self, attempts: int) -> float:
-        """How far apart runs are that keep ending their process: two intervals, then four, and so on."""
+    def _backoff_s(self, attempts: int) -> float:
+        """Return the backoff between runs that keep crashing their process: two intervals, then four, and so on."""
         if attempts <= MAX_ATTEMPTS:
             return 0.0
-        return min(1 << (attempts - MAX_ATTEMPTS), MAX_SKIPPED) * self._interval_ms / 1000
+        return min(1 << (attempts - MAX_ATTEMPTS), MAX_BACKOFF_INTERVALS) * self._interval_ms / 1000
 
     def _schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
         return Schedule(due_ms, is_running, self._interval_ms, self._source)
 
-    def _following(self, due_ms: int) -> int:
-        """When the next run is due. Missed runs are skipped and reported."""
+    def _next_due_ms(self, due_ms: int) -> int:
+        """Return when the next run is due. Missed runs are skipped and reported."""
         interval_ms = self._interval_ms
         now_ms = self._wall_ms()
         if not now_ms - due_ms >= 0:  # the clock was set back
@@ -206,7 +216,7 @@ class Periodic:
         return due_ms + (missed + 1) * interval_ms
 
     async def _run_once(self, term: Lock, ending: asyncio.Event, due_ms: int) -> None:
-        """Call the function. Returns if the run has ended, well or not, and raises if it was interrupted."""
+        """Call the function, and report its failure as an incident. Raises only if the run was interrupted."""
         overdue = asyncio.get_running_loop().call_later(self._interval_ms / 1000, self._report_overdue)
         try:
             await self._backoff.call(self._function, term, ending)
@@ -217,7 +227,8 @@ class Periodic:
             release_locals(error)
             reason = f"{self._name} has failed: {type(error).__name__}: {error}"
             self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
-            if isinstance(error, LockLost):  # if that is this term, another node repeats the run
+            # If the lost lock is the task's own lease, this write raises, and another node repeats the run.
+            if isinstance(error, LockLost):
                 await self._write(term, self._schedule(due_ms, is_running=True))
         else:
             if is_cancelled() or term.is_lost:  # the function has swallowed its cancellation
@@ -241,7 +252,8 @@ class Periodic:
         else:
             stored = msgspec.msgpack.decode(item.value, type=Schedule)
             schedule = self._schedule(stored.due_ms, is_running=stored.is_running)
-            if schedule == stored or stored.is_running:  # its node may be about to write that it has ended
+            # Do not overwrite a running schedule, because the previous holder may be about to record the run's end.
+            if schedule == stored or stored.is_running:
                 return schedule
         await self._write(term, schedule)
         return schedule
@@ -250,10 +262,10 @@ class Periodic:
         operations = (Put(self._key, msgspec.msgpack.encode(schedule)), *others)
         await retry_until_available(change, self._store, (), operations, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
 
-    # -- afterwards ----------------------------------------------------------------------------------------------------
+    # -- after the lease has ended -------------------------------------------------------------------------------------
 
     async def settle(self, timeout_s: float) -> None:
-        """A run that has ended is done, even if the lease ended first: store that, unless the schedule has moved on."""
+        """Record a finished run even if the lease ended first, unless another node has advanced the schedule."""
         while self._ended is not None:
             due_ms, following = self._ended
             item = await self._store.value(self._key, timeout_s)

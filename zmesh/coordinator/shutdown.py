@@ -1,7 +1,8 @@
 """The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
 
-This comes before the node leaves, and differs from draining in two ways. Running steps of jobs are not cancelled after
-a few seconds, because their process is about to end. And it only waits for work that is running, not for the store.
+The grace period comes before the node leaves, and differs from draining in two ways. Running steps of jobs are not
+cancelled after a few seconds, because their process is about to end. And the node only waits for work that is running,
+not for the store.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
 
 logger = logging.getLogger("zmesh")
 
-POLL_INTERVAL_S: Final = 0.02  # an event for the end of the last handler would slow down the hot path
-ROUND_TRIP_S: Final = 2.0  # a peer that takes longer is stalled, and must not delay the shutdown
+# The node polls, because an event for the end of the last handler would slow down the hot path.
+POLL_INTERVAL_S: Final = 0.02
+# A peer that does not reply within this time is stalled, and must not delay the shutdown.
+ROUND_TRIP_S: Final = 2.0
 
 
 class GracePeriod:
@@ -50,7 +53,8 @@ class GracePeriod:
             return
         self._has_begun = True
         begin_shutdown(coordination, grace_s)
-        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)  # running work may call this node
+        # Work that is still running may need to call functions on this node.
+        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
         self._drainer.set(True)
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
@@ -83,7 +87,10 @@ class GracePeriod:
                         await self._plane.requests.unless_dead(link, link.flush_control_messages())
 
     def _running(self, coordination: Coordination) -> int:
-        """Messages that wait for a reader do not count: there may be none."""
+        """Count the unfinished calls and jobs.
+
+        Agents without a handler are skipped: their messages may never be read.
+        """
         mailboxes = self._plane.mailboxes.values()
         handlers = sum(mailbox.running + mailbox.queued for mailbox in mailboxes if mailbox.has_handler)
         return handlers + coordination.unfinished

@@ -9,7 +9,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``service``: ``FunctionService``, through which a network serves and calls functions.
 - ``callee``: what a caller knows of a function, and the options of its calls.
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
-- ``backends/``: how a remote and a job handle work on a node.
+- ``backends/``: the implementations of ``Remote`` and ``Job`` on a node.
 - ``server``: the serving side: the handler of a function's agent.
 - ``middleware``: ``@zmesh.middleware``, and how it runs around calls, jobs and steps.
 - ``thread_pool``: the threads in which a plain ``def`` runs.
@@ -20,7 +20,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``encoding``: reads and writes the values of one type, as MessagePack or JSON.
 - ``schemas``: the JSON schemas of those types.
 - ``introspection/``: what agent frameworks and language models learn about a function.
-- ``values/``: resolved types, and how values are validated and encoded along them.
+- ``values/``: resolves annotations, and validates and encodes values by their types.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
 - ``node_interface``: the parts of a node that this package uses.
 - ``actors/``: serves the classes with ``@zmesh.actor``.

@@ -42,10 +42,12 @@ from zmesh.messaging.rpc.slots import Slots
 from zmesh.messaging.runtime import NodeRuntime
 
 logger = logging.getLogger("zmesh.handlers")
-DEFAULT_THREADS: Final = 32  # of a plain function without ``concurrency``
+# A plain ``def`` without a ``concurrency`` option runs in at most this many threads.
+DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
-# Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
+# While the mesh has a policy, this is the server of the running function. The function's own calls are sent from that
+# server's agent, so that they have the agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Invocation], object]
@@ -116,7 +118,8 @@ class FunctionServer:
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
-        self._is_direct = not (options.concurrency or signature.takes_context or middleware)  # it needs no ``_run``
+        # A direct call skips ``_run``, because it needs no concurrency slot, context or middleware.
+        self._is_direct = not (options.concurrency or signature.takes_context or middleware)
         self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
@@ -126,7 +129,7 @@ class FunctionServer:
         payload = message.payload
         signature = self.signature
         if message.message_type is BROADCAST and message.group is None:
-            return None  # it is for all agents, and so is no call
+            return None  # A broadcast to all agents is not a call.
         if payload[:1] == DESCRIBE:
             self._forgo(message)
             return self._answer_about_function(payload)
@@ -152,7 +155,8 @@ class FunctionServer:
         except BaseException as error:
             self.fail(error, message, began)
             raise
-        try:  # the hot path: ``reply_with`` inlined
+        # ``reply_with`` is inlined here, because this is the hot path.
+        try:
             reply = signature.write_reply(result, payload)
         except Exception:
             self.history.record_error(began)
@@ -161,7 +165,7 @@ class FunctionServer:
         return reply
 
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
-        """``_handle`` without a task, for a function that ``can_defer``. ``perf/functions.py`` measures the gain."""
+        """Handle a call without creating a task, if ``can_defer`` is set. ``perf/functions.py`` measures the gain."""
         message = work.message
         payload = message.payload
         if payload[:1] == DESCRIBE:
@@ -189,7 +193,7 @@ class FunctionServer:
         return reply
 
     def fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
-        """Count a call that has raised, and raise what its caller should get instead, if anything."""
+        """Count a call that has raised. If the caller should get a different exception, raise that exception."""
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
         elif isinstance(error, self.raises):
@@ -202,7 +206,7 @@ class FunctionServer:
             raise_as_failure(error)
 
     def _answer_about_function(self, payload: bytes) -> bytes:
-        """The description, or what a caller wants to know about the arguments of a job. The function does not run."""
+        """Return the function's description, validate a job's arguments, or convert them to JSON, without a call."""
         if payload == DESCRIBE:
             return self._description
         if not payload.startswith(AS_JSON):
@@ -255,11 +259,11 @@ class FunctionServer:
             raise
 
     def waiting_in(self, mailbox: Mailbox) -> int:
-        """The calls that have arrived, and wait for a handler, a concurrency slot or a thread."""
+        """Count the calls that have arrived, and are waiting for a handler, a concurrency slot or a thread."""
         return mailbox.queued + (max(0, mailbox.running - self._max_running) if self._max_running else 0)
 
     def close(self) -> None:
-        """Threads end when their calls do."""
+        """Close the thread pools. A busy thread exits when its call ends."""
         self.threads.close()
         self.step_threads.close()
         self.history.remove_sampled_queue(self)
@@ -322,7 +326,10 @@ class FunctionServer:
         return self._middleware.stream(self._describe(message), call, items_of, is_plain=self._is_plain)
 
     async def _source(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
-        """The items of any function but an async generator. Plain code runs in one thread, its ``finally`` too."""
+        """Yield the items of a streaming function that is not an async generator.
+
+        All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
+        """
         thread = PinnedThread(self.threads, None if slot is None else slot.shared())
         items: Any = None
         try:
@@ -369,7 +376,8 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     message: ReceivedMessage
     began: float
     on_done: OnDone
-    work: RunningHandler | None  # None once the mailbox has been notified, which also ends a reference cycle
+    # This is set to None once the mailbox has been notified, which also breaks a reference cycle.
+    work: RunningHandler | None
     outcome: tuple[Any, BaseException | None] = (None, None)
     ended: Callable[[], None] | None = None
     has_ended: bool = False
@@ -382,7 +390,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         context.run(SERVED.set, (network, self))
         try:
             self.outcome = context.run(self.function, **self.arguments), None
-        except BaseException as error:  # noqa: BLE001  # it is for the caller
+        except BaseException as error:  # noqa: BLE001  # Any error is sent to the caller.
             self.outcome = None, error
 
     def __call__(self) -> None:

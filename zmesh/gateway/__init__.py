@@ -3,14 +3,14 @@
 A client of the gateway needs no zmesh and no certificate, only a bearer token from ``zmesh token``. The gateway runs
 inside a node, checks each request against the token's rights, and then performs it with the node's public API. Each
 protocol is a *frontend*, which only parses and formats. What a client may see and do is decided once, in ``services/``,
-so it is the same on all of them. ``app(network)`` returns an ASGI application, which you serve or mount; ``zmesh-node
---http`` serves it.
+so it is the same for all frontends. ``app(network)`` returns an ASGI application, which you serve or mount;
+``zmesh-node --http`` serves it.
 
 - ``application.py``: assembles the routes and the middleware, and maps errors to HTTP statuses.
 - ``server.py``: serves the application with uvicorn, with TLS and with limits on connections.
 - ``limits.py``: rate limits, and limits on open requests and their memory.
 - ``errors.py``: the gateway's own errors, and their names in responses.
-- ``json_input.py``: JSON that is nested too deeply, or has lone surrogates.
+- ``json_input.py``: handles JSON that is nested too deeply, or has lone surrogates.
 - ``raw_json.py``: takes a request apart without decoding the arguments in it.
 - ``schemas.py``: reads the unions and references of JSON schemas.
 - ``validation.py``: validates values against the JSON schemas that clients declare.
@@ -23,7 +23,7 @@ so it is the same on all of them. ``app(network)`` returns an ASGI application, 
 To extend the HTTP API, write an ``operation`` (``http/operations.py``). For other routes, write a module with a list
 ``routes`` of Starlette routes, and add it to ``ROUTES`` in ``application.py``. In both cases, handlers are only called
 for requests with a valid token. ``caller_of(request)`` returns the caller, whose ``check(act, target)`` raises
-``Refused`` if the token does not allow the act; the request is interrupted if that changes later.
+``Refused`` if the token does not allow the action; the request is interrupted if that changes later.
 ``gateway_of(request)`` has the network. A ``NetworkError`` that a handler raises becomes an error response with its
 text. Each route needs a row in ``tests/gateway/test_authorization.py``.
 

@@ -1,7 +1,7 @@
 """The Prometheus metrics of a node. ``MeshCollector`` converts its statistics at each scrape.
 
-Nothing runs between two scrapes. Every label has few values: causes, kinds, states, durable functions, and the node's
-own name.
+Nothing runs between two scrapes. Every label has a low cardinality: causes, kinds, states, durable functions, and the
+node's own name.
 """
 
 from __future__ import annotations
@@ -41,16 +41,20 @@ try:
 except ModuleNotFoundError:
     raise ConfigurationError(f"metrics need prometheus_client; {install_advice('metrics')}") from None
 
-LOOP_TIMEOUT_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
-JOBS_TIMEOUT_S: Final = 2.0  # for the Raft store; without its answer, a scrape has all but the numbers of jobs
-MAX_FUNCTIONS: Final = 200  # whose jobs have series
+# A scrape from another thread waits this long for the event loop. Prometheus gives up after 10 s.
+LOOP_TIMEOUT_S: Final = 5.0
+# If the Raft store does not answer within this time, the scrape omits the job counts.
+JOBS_TIMEOUT_S: Final = 2.0
+# Job metrics are exported for at most this many functions.
+MAX_FUNCTIONS: Final = 200
 # Counters that share one metric. The rest of their name, after the prefix, becomes a label.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
 }
 COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large", "jobs_done", "jobs_failed")
-BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}  # the unit goes last
+# By Prometheus's convention, a metric's name ends with its unit.
+BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}
 GAUGES: Final[Mapping[str, str]] = {
     "handlers_running": "Handlers that are currently running.",
     "messages_queued": "Messages queued on this node for a handler or a reader.",
@@ -64,7 +68,8 @@ GAUGES: Final[Mapping[str, str]] = {
     "durable_inbox_bytes": "Incoming durable messages queued for handlers.",
     "audit_unsigned_s": "Age of the node's oldest entry in the audit log that no other node has countersigned.",
 }
-REFUSALS: Final[Mapping[str, str]] = {  # fields of ``Statistics``, and their causes in ``zmesh_refusals_total``
+# This maps fields of ``Statistics`` to the label ``cause`` of ``zmesh_refusals_total``.
+REFUSALS: Final[Mapping[str, str]] = {
     "refused_by_policy": "policy",
     "refused_if_enforced": "observed_policy",
     "refused_connections": "connection",
@@ -74,9 +79,11 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
     IncidentKind.AUDIT_FAILED: "not_written",
     IncidentKind.AUDIT_REWOUND: "damaged_elsewhere",
 }
-EXPIRING_MS: Final = 60 * 86_400_000  # only machines whose certificates end so soon have a series,
-MAX_EXPIRING: Final = 20  # and only so many
-INVENTORY_CACHE_MS: Final = 60_000  # between two readings of the inventory, which checks a signature for each machine
+# Only machines whose certificates expire within this time get a series, and at most ``MAX_EXPIRING`` of them.
+EXPIRING_MS: Final = 60 * 86_400_000
+MAX_EXPIRING: Final = 20
+# The inventory is cached, because reading it verifies a signature for each machine.
+INVENTORY_CACHE_MS: Final = 60_000
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "Event-loop lag."),
@@ -96,17 +103,18 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
 def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
     """The metrics of the node and of the program, in Prometheus's format, with their media type.
 
-    ``accept`` is the header of the request.
+    ``accept`` is the request's Accept header.
     """
     registry = CollectorRegistry()
     registry.register(_Scrape(_metrics(network, jobs)))
-    registry.register(REGISTRY)  # the process, Python, and the program's own metrics
+    # The default registry has the metrics of the process, of Python and of the user's program.
+    registry.register(REGISTRY)
     encode, media_type = choose_encoder(accept)
     return encode(registry), media_type
 
 
 class _Scrape(Collector):
-    """A collector with the metrics of one scrape, which were computed before."""
+    """A collector that returns the precomputed metrics of one scrape."""
 
     def __init__(self, metrics: list[Metric]) -> None:
         self._metrics = metrics
@@ -200,7 +208,7 @@ def _about(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
 
 
 def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
-    """All counters of ``Statistics``, including future ones."""
+    """Yield a metric for each counter of ``Statistics``. New fields of ``Counters`` are included automatically."""
     families = {
         prefix: CounterMetricFamily(name, text, labels=[*node, label])
         for prefix, (name, label, text) in FAMILIES.items()
@@ -219,7 +227,7 @@ def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metri
 
 
 def _problems(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    """A kind has a series only while it has problems: there are a hundred kinds."""
+    """Count the ongoing problems by kind. Kinds without a problem get no series, because there are so many kinds."""
     family = GaugeMetricFamily("zmesh_problems", "Ongoing problems of the node, by kind.", labels=[*node, "kind"])
     for kind, count in Counter(problem.kind for problem in network.problems()).items():
         family.add_metric([*node.values(), kind], count)
@@ -231,7 +239,7 @@ def _gauge_name(field: str) -> str:
 
 
 def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
-    """Every cause has a series from the start, or Prometheus would not see its first refusal as an increase."""
+    """Count refusals by cause. Each series starts at 0, so that Prometheus sees the first refusal as an increase."""
     family = CounterMetricFamily(
         "zmesh_refusals", "Requests and connections that this node has refused, by cause.", labels=[*node, "cause"]
     )
@@ -296,11 +304,12 @@ def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Me
 
 @lru_cache(maxsize=8)
 def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
-    """The machines whose certificates end soon, or have ended. A name counts with its latest certificate."""
+    """Return the expiry time of each machine whose latest certificate expires soon, or has expired."""
     keystore = Keystore(home, mesh)
     try:
         machines = keystore.machines(now) if keystore.authority_part() else []
-    except KeystoreError:  # a simulated node has no disk; other faults are reported where the files are used
+    except KeystoreError:
+        # A simulated node has no disk. Other faults are reported by the code that needs the files.
         return {}
     members = (each for each in machines if each.expires_ms and not (each.is_revoked or each.home))
     ends = {each.name: each.expires_ms for each in sorted(members, key=lambda each: each.expires_ms)}

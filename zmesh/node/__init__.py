@@ -12,12 +12,12 @@ method, and with ``assembly`` to see what depends on what.
 - ``state_codec``: typed values in shared state, with the serialization of functions.
 - ``assembly``: ``Node``, which creates, starts and closes the components.
 - ``environment``: the interfaces to everything outside the node.
-- ``real_environment``: their implementation with ZeroMQ and a key directory; enrolment and certificate renewal.
+- ``real_environment``: their implementation with ZeroMQ and a home directory; enrolment and certificate renewal.
 - ``own_record``: what the node announces about itself.
 - ``peer_finder``: the sources of the addresses of other nodes.
 - ``peer_cache``: the addresses of members, stored for the next start.
 - ``joining``: the wait for the first other node.
-- ``administrator``: invitations, revocations and policies, signed with this machine's part of the authority.
+- ``administrator``: invitations, revocations and policies, signed with the root CA key or a delegation.
 - ``control/``: the control thread, which runs handshakes and membership.
 - ``admin/``: monitoring and administration across nodes: activity, policy, inventory, audit, pairing.
 - ``files/``: backup, restore and other work on a machine's files.

@@ -92,10 +92,13 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The relays that forward traffic to this node, for peers that cannot connect directly."""
 
 
-DISK_CHECK_INTERVALS: Final = 5  # idle intervals of the timers between two checks
+# Free disk space is checked once per this many idle intervals of ``Timers``.
+DISK_CHECK_INTERVALS: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
-ABANDON_STEP_S: Final = 2.0  # for each part to close after a failed start
-SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost with its connection
+# After a failed start, each component gets this long to close.
+ABANDON_STEP_S: Final = 2.0
+# An announcement takes this many heartbeats to spread, because the first may be lost with its connection.
+SETTLING_HEARTBEATS: Final = 2
 
 
 class Node:
@@ -116,7 +119,7 @@ class Node:
         *,
         delays_state: bool = False,
     ) -> None:
-        """Create all parts. Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.
+        """Create all parts. Raises ``ConfigurationError`` or ``AddressInUse``, without leaving anything open.
 
         With ``delays_state``, a client creates shared state and coordination when they are first needed.
         """
@@ -129,7 +132,7 @@ class Node:
         self.home = home
         self._report_to_user = report
         self._incidents = IncidentLog(self._report)
-        self._tasks = Tasks(self._incidents)  # they end as soon as the node begins to leave
+        self._tasks = Tasks(self._incidents)  # These tasks end when the node begins to leave.
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
@@ -147,7 +150,7 @@ class Node:
     # -- assembly ------------------------------------------------------------------------------------------------------
 
     def _make_foundation(self) -> None:
-        """Create what all components build on: the registry, access control, the data plane and the own record."""
+        """Create what all components build on: the registry, access control, the data plane and the node's record."""
         self.control = self._environment.control
         record = self._environment.make_record()
         self.one_way_diagnosis = OneWayDiagnosis(self._environment, self.home, self._loop.time)
@@ -358,7 +361,7 @@ class Node:
             self.plane,
             self.registry,
             self.agent_manager.local,
-            lambda: self.coordination,  # a client creates it on first use
+            lambda: self.coordination,  # A client creates its coordination on first use.
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
             announce=self.own_record.set_maintenance,
@@ -376,7 +379,7 @@ class Node:
         return self._coordination or self.begin_state()[1]
 
     def begin_state(self) -> tuple[StateHost, Coordination]:
-        """Create and start what ``delays_state`` has left out, if anything. Call this on the event loop."""
+        """Start shared state and coordination, if ``delays_state`` has postponed them. Call this on the event loop."""
         if self._state_host is None or self._coordination is None:
             load_state()
             self._state_host = self._make_state_host()
@@ -425,7 +428,7 @@ class Node:
         self._tasks.supervise("certificate renewal", renew)
         if not self.config.client:
             self._tasks.supervise("disk space check", self._watch_disk)
-        if not self.config.client and identity.certificate:  # a simulated node has none
+        if not self.config.client and identity.certificate:  # A simulated node has no certificate.
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:
             from zmesh.node.files.redaction import StoppedNodeCleaner  # see ``zmesh/state/lazy_start.py``
@@ -453,7 +456,10 @@ class Node:
         await self._grace_period.wait(self.coordination, self.config.grace_period_s)
 
     async def hand_over_jobs(self) -> None:
-        """Call this after ``finish_running_work``, also if that was cancelled, and before the user's shutdown code."""
+        """Hand over unfinished jobs to other workers.
+
+        Call this after ``finish_running_work``, even if that was cancelled, and before the user's shutdown code.
+        """
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
@@ -472,7 +478,8 @@ class Node:
             await self._state_host.step_down()
         await self.durable.drain_and_transfer(drain_s)
         self.durable.stop_delivering()
-        await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
+        # Stop the handlers before shared state, so that their last writes still reach other nodes.
+        await self.plane.mailboxes.stop_handlers(leaving)
         await self.agent_manager.groups.leave_mesh(drain_s)
         if self._state_host is not None:
             await self._state_host.leave()
@@ -485,7 +492,7 @@ class Node:
             logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
-        """Leave the mesh, and close everything, also if a part fails. ``leaving`` is that of ``finish``."""
+        """Leave the mesh, and close everything, even if a part fails. See ``finish`` for ``leaving``."""
         try:
             if failures := await do_all(self._closing_steps(leaving)):
                 self._environment.abort()
@@ -516,9 +523,8 @@ class Node:
             partial(self.agent_manager.groups.close, error),
             partial(self.durable.leave, error),
             partial(self.agent_manager.close, error),
-            lambda: (
-                None if self._state_host is None else self._state_host.close(error)
-            ),  # a client may create it until then
+            # The state host is looked up late, because a client may still create it during the steps above.
+            lambda: None if self._state_host is None else self._state_host.close(error),
             None if self._lazy_start is None else self._lazy_start.close,
             partial(self.plane.close, leaving),
             self.durable.close,
@@ -643,7 +649,7 @@ class Node:
             self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
 
     def _check_roles(self, node_id: str, certificate: bytes) -> None:
-        """Authorize open requests again if a node's new certificate has other roles than its listed one."""
+        """Authorize open requests again if a node's new certificate changes its roles."""
         before = self.registry.certificate_of(node_id)
         if before and before != certificate and self._roles_of(node_id, before) != self._roles_of(node_id, certificate):
             self._loop.call_soon(self.access.rights_changed)

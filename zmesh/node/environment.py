@@ -33,14 +33,13 @@ class CertificateIssuer(NamedTuple):
     """A node that can issue certificates to others."""
 
     address: str  # "tcp://HOST:PORT"
-    is_founding: bool  # it has the root CA key, not only a delegation
-    port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = (
-        None  # of ``ControlPlaneApi``, if there is no direct path
-    )
+    is_founding: bool  # True if the node has the root CA key, and not only a delegation
+    # If there is no direct path to the node, this calls ``ControlPlaneApi.port_forwards``.
+    port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = None
 
 
 class NodeHome(Protocol):
-    """A node's part of the key directory: its keys and files. The name is locked until ``release``."""
+    """A node's keys and files in the home directory. The node's name is locked until ``release``."""
 
     @property
     def identity(self) -> Identity:
@@ -68,7 +67,7 @@ class NodeHome(Protocol):
 
     @property
     def voters(self) -> VoterMemory:
-        """The voters of the Raft store, as a node of this machine has last known them."""
+        """The last known voters of the Raft store, which the nodes of this machine share."""
 
     def strong_founder(self) -> tuple[bytes, str]:
         """The id of the Raft store's group, and the name of its founding node, on the machine that founded the mesh.
@@ -83,7 +82,7 @@ class NodeHome(Protocol):
     def incarnation(self) -> int:
         """The time of this start, in ms since the epoch.
 
-        It is greater than those of all earlier starts of this node.
+        The value is greater than at any earlier start of this node.
         """
 
     def bump_incarnation(self, above: int) -> int:
@@ -105,13 +104,13 @@ class NodeHome(Protocol):
         """
 
     def inventory(self) -> Inventory | None:
-        """What this machine knows of all machines; None if it stores nothing. Raises ``KeystoreError``. Blocks."""
+        """This machine's list of the mesh's machines, or None if it stores none. Raises ``KeystoreError``. Blocks."""
 
     def is_alone(self) -> bool:
         """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
 
     def local_nodes(self) -> Sequence[RunningNode]:
-        """The nodes that are running on this machine, including this one; at times also one that has crashed."""
+        """The nodes that are running on this machine, including this node. A crashed node may still be listed."""
 
     def remembered(self) -> tuple[str, ...]:
         """The addresses of members from the last run, as "tcp://HOST:PORT". Raises ``KeystoreError``."""
@@ -123,7 +122,7 @@ class NodeHome(Protocol):
         """Announce this node's addresses to the other nodes of this machine."""
 
     def authority_part(self) -> AuthorityPart:
-        """This machine's delegation. Blocks."""
+        """Whether this machine has the root CA key, a delegation, or neither. Blocks."""
 
     async def keep_renewed(
         self,
@@ -156,7 +155,7 @@ class ControlPlaneApi(Protocol):
         """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
 
     def expect_joins(self, node_ids: Sequence[str]) -> None:
-        """Admit these nodes, which are about to start and dial this one, in one view if they are many."""
+        """Expect these nodes to start and dial this node, so that many can be admitted in one membership change."""
 
     def find(self, node_id: str) -> None:
         """Find a route to a member that a message is waiting for. A notice reports the address at which it answered."""
@@ -165,7 +164,7 @@ class ControlPlaneApi(Protocol):
         """Announce rulings of the authority that were stored on this machine."""
 
     def rulings_digest(self, node_id: str) -> int:
-        """The digest of the rulings that are in force on this node, or in a neighbour's last heartbeat; else 0."""
+        """The digest of this node's rulings, or of a neighbour's as of its last heartbeat; 0 for any other node."""
 
     def check(self, node_id: str) -> None:
         """Check the path to a member that does not acknowledge messages. A neighbour is polled until it is heard."""
@@ -174,10 +173,10 @@ class ControlPlaneApi(Protocol):
         """Check whether a node is alive after a data connection to it broke."""
 
     async def ask_to_dial(self, node_id: str) -> str | None:
-        """Ask a member to dial this node directly. Returns why it cannot; "" if it can, and None without an answer."""
+        """Ask a member to dial this node directly. Returns the failure, "" on success, or None without an answer."""
 
     async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
-        """Addresses on this machine that lead through a member's relays to its first port, for half a minute."""
+        """Return local addresses that forward to a member's first port through its relays, for half a minute."""
 
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
@@ -195,7 +194,7 @@ class ControlPlaneApi(Protocol):
         """An upper bound of the longest time for which this node could send no heartbeats."""
 
     def awaited(self) -> set[str]:
-        """The nodes that have answered, or are members, and that no notice has reported yet: names or addresses.
+        """The names or addresses of nodes that have answered or are members, but that no notice has reported yet.
 
         Nodes that turn out to be unreachable are not among them.
         """
@@ -204,7 +203,7 @@ class ControlPlaneApi(Protocol):
         """The seed addresses that accepted the last connection but did not answer, as a frozen node does."""
 
     def statistics(self) -> ControlStatistics:
-        """The counters."""
+        """Return the control plane's counters."""
 
 
 class DiscoveryService(Protocol):
@@ -248,7 +247,7 @@ class OpenEnvironment(Protocol):
         """The current problems of the control plane and of the transports."""
 
     def incident_counts(self) -> Mapping[str, int]:
-        """How often each kind of incident has happened there."""
+        """How often the control plane and the transports have reported each kind of incident."""
 
     def policy(self) -> PolicyOrder | None:
         """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
@@ -268,10 +267,10 @@ class OpenEnvironment(Protocol):
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> DiscoveryService:
-        """Discovery at these addresses, and by the configured methods. ``nearby`` gets nodes of other meshes."""
+        """Create discovery from these addresses and the configured methods. ``nearby`` gets nodes of other meshes."""
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
-        """Start the control plane, which announces ``record``. ``timers`` show it whether the loop is blocked."""
+        """Start the control plane, which announces ``record``. ``timers`` reveal a blocked event loop."""
 
     async def stop_control(self) -> None:
         """Announce that this node leaves, and stop the control plane."""
@@ -280,7 +279,7 @@ class OpenEnvironment(Protocol):
         """Free the remaining resources, after everything else was closed."""
 
     def abort(self) -> None:
-        """Free everything, whatever has been started or closed so far. It never waits for a socket that is open."""
+        """Free all resources, at any stage of startup or shutdown, without waiting for open sockets."""
 
 
 class Environment(Protocol):
@@ -295,5 +294,5 @@ class Environment(Protocol):
     def open(self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]) -> OpenEnvironment:
         """Start listening. ``notify`` gets the control plane's notices, possibly on another thread.
 
-        Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.
+        Raises ``ConfigurationError`` or ``AddressInUse``, without leaving anything open.
         """

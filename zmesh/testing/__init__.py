@@ -1,4 +1,4 @@
-"""A deterministic simulator: thousands of machines on a network that fails, all decided by one seed.
+"""A deterministic simulator of thousands of machines on an unreliable network.
 
 Distributed bugs depend on timing, so real tests find them rarely, and cannot repeat them. Here time, the network, disks
 and randomness are simulated in one thread. A seed determines a whole run, so a failure can be replayed and shrunk.
@@ -11,7 +11,7 @@ programs, and docs/design/02-simulator.md has the design.
 - ``trials``: many runs on all cores; replay, shrinking and reports.
 - ``loop``: an asyncio event loop in simulated time.
 - ``simulation``: runs asyncio programs on simulated hosts.
-- ``environment``: the environment of an ``AgentNetwork`` there, instead of sockets, keys and discovery.
+- ``environment``: the simulated ``Environment`` of an ``AgentNetwork``, which replaces sockets, keys and discovery.
 - ``storage``: the stores and journals of simulated nodes.
 - ``authority``: the certificate authority of a simulated mesh.
 - ``histories``: checkers for linearizability, causal consistency and isolation.

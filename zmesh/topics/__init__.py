@@ -3,7 +3,7 @@
 This is a thin layer on groups. A topic is a group, a subscription is an agent that has joined it, and a value is
 serialized like an argument of a function. Delivery, backpressure and the policy all come from ``zmesh.messaging``.
 
-Clients import the first three modules, so those import neither asyncio nor a node.
+Clients import the first three modules, which therefore import neither asyncio nor a node.
 
 - ``topic``: ``Topic``, ``Subscription`` and ``Event``, which serialize and check values.
 - ``backend``: what those classes need from a node, in terms of bytes.

@@ -6,5 +6,5 @@ Each module is loaded on first use, and imports neither asyncio nor a node. The 
 - ``agents``: the registry, and messages to agents.
 - ``jobs``: the backends of ``Job`` and ``Jobs``.
 - ``state``, ``locks``: the backends of shared state and of locks.
-- ``blocking_state``: the blocking classes of both.
+- ``blocking_state``: the blocking classes of shared state and of locks.
 """

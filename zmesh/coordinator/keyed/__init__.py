@@ -2,7 +2,7 @@
 
 Keys are hashed into 256 slots, and the Raft store holds the owner of each slot. Every node watches that table, so it
 finds the owner locally and sends it an ordinary request. The nodes that offer the agents, the hosts, all compute the
-same plan from the table, and claim or hand over slots to follow it. An agent handles one message at a time, in a turn,
+same plan from the table, and claim or hand over slots to follow it. An agent handles one message at a time (a *turn*),
 and only while its host holds its lease (docs/design/15-work-done-once.md).
 
 - ``client``: ``KeyedAgents``, the public class: sends requests, and repeats them while a slot moves.

@@ -2,7 +2,7 @@
 
 Each method is served as an ordinary function with one more argument, ``key``, so every caller of functions can call
 actors. The node that receives a call runs it if it owns the key, and forwards it to the owner otherwise. Ownership,
-turns and leases are those of ``zmesh.coordinator.keyed``.
+turns and leases come from ``zmesh.coordinator.keyed``.
 
 - ``host``: ``ActorHost``, which routes the calls of one class, and runs them in the turns of their keys.
 - ``server``: the ``FunctionServer`` of one method, and the call behind its ``Context``.

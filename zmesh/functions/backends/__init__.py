@@ -3,5 +3,5 @@
 A node carries out the requests of its clients with the same classes. ``zmesh.client.areas`` has the attached backends.
 
 - ``calls``: ``LocalCalls``, the backend of ``Remote``.
-- ``job``: ``LocalJob``, the backend of ``Job``. That of ``Jobs`` is ``JobService``, in ``jobs/service.py``.
+- ``job``: ``LocalJob``, the backend of ``Job``. The backend of ``Jobs`` is ``JobService``, in ``jobs/service.py``.
 """

@@ -28,11 +28,12 @@ from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however short its timeout
+# The first read of ``result`` gets at least this long, however short the caller's timeout is.
+MIN_READ_TIMEOUT_S: Final = 1.0
 
 
 class LocalJob:
-    """The ``JobBackend`` of a node. It asks for the function's store each time, so that it survives a rejoin."""
+    """The ``JobBackend`` of a node. Each call looks up the function's store, so that a handle survives a rejoin."""
 
     def __init__(
         self, store_of: Callable[[str], Awaitable[JobStore]], function: str, job_id: str, raises: Classes
@@ -67,7 +68,7 @@ class LocalJob:
                 yield batch
 
     async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
-        """Within another job, the wait becomes part of that job's history."""
+        """Wait for the result. If the caller is another job, the wait is recorded in that job's history."""
         check_timeout(timeout_s)
         fetch = self._json if as_json else self._packed
         scope = current_scope()
@@ -84,7 +85,8 @@ class LocalJob:
         status = item_at(done, 0)
         json = item_at(done, 1)
         current = None if status is None else read_record(status.value)
-        if current is None or current.uid != record.uid:  # then a missing JSON does not mean that there was none
+        # If the job was deleted meanwhile, its JSON result may have been deleted too.
+        if current is None or current.uid != record.uid:
             raise self._expired()
         if json is None:
             return untyped_json(await self._load(packed))
@@ -189,7 +191,8 @@ class LocalJob:
             await store.answer_early(self.id, data, _checked_question_id(question_id))
             return
         if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
-            data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
+            # Remove the class names, because a worker of an earlier version would mistake them for fields.
+            data = write(read_untyped(data))
         await store.answer(self.id, data, question_id)
 
     async def cancel(self, *, children: bool) -> bool:

@@ -1,13 +1,14 @@
 """Jobs: calls of durable functions that outlive their caller and survive the loss of their worker.
 
-There is no broker: the Raft store (Raft) is both the queue and the journal. Spawning a job writes its record and its
-arguments there. Every node that serves the function runs a worker, which watches the unfinished jobs and claims one by
-a transaction. The revision of that claim fences all later writes, so a worker that was wrongly presumed dead can
-change nothing. A job records the result of each step. If its node dies, another worker runs the function again from
-the top, and the recorded steps return at once.
+There is no broker: the Raft store is both the queue and the journal. Spawning a job writes its record and its arguments
+there. Every node that serves the function runs a worker. One elected worker, the dispatcher, watches the unfinished
+jobs, and offers each to a worker with a free slot, which claims it in a transaction. The revision of that claim fences
+all later writes, so a worker that was wrongly presumed dead can change nothing. A job records the result of each step.
+If its node dies, another worker runs the function again from the top, and the recorded steps return at once.
 
-The path of a job is ``Remote.spawn``, ``JobService``, ``JobStore.spawn``; and then, on any node that serves the
-function, ``Worker``, ``Execution``. docs/design/19-jobs.md gives the reasons, and docs/spec/15-jobs.md the stored keys.
+A job passes through ``Remote.spawn``, ``JobService`` and ``JobStore.spawn`` on the caller's node, and then through
+``JobDispatcher``, ``Worker`` and ``Execution``. docs/design/19-jobs.md gives the reasons, and docs/spec/15-jobs.md the
+stored keys.
 
 The caller's side:
 
@@ -21,11 +22,11 @@ The caller's side:
 The worker's side:
 
 - ``settings``: the schedule and the limits of a function.
-- ``dispatch``: watches the queue on one worker, and offers its jobs to all.
+- ``dispatch``: elects the dispatcher, which watches the queue, applies the limits, and offers the jobs.
 - ``workers``: claims jobs, and hands them over when the node is drained.
 - ``execution``: one attempt to run a job, from its claim to its outcome.
 - ``replay``: the parts of an attempt: its history, its steps and waits, and their replay.
-- ``wrappers``: steps for the functions and HTTP requests that a library calls and sends.
+- ``wrappers``: records a library's function calls and HTTP requests as steps.
 
 Both sides:
 

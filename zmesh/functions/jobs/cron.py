@@ -15,8 +15,9 @@ from zmesh.errors import UsageError
 from zmesh.functions.jobs.cron_syntax import FORMAT, cron_fields, interval_ms_of, pitfalls_of, zone_of
 
 DAY_MS: Final = 24 * 3600 * 1000
-MAX_SPANS: Final = 32  # each outage or clock step adds one
-MAX_COUNTED_SKIPS: Final = 1000  # of one gap: counting blocks the event loop
+MAX_SPANS: Final = 32  # Each outage or clock step adds a span to ``ScheduleState.spans``.
+# Counting blocks the event loop, so at most this many skipped occurrences are counted per gap.
+MAX_COUNTED_SKIPS: Final = 1000
 
 
 class Cron:
@@ -78,7 +79,7 @@ class Cron:
         return found_ms
 
     def count_between(self, after_ms: int, before_ms: int) -> int:
-        """The occurrences strictly between two times, up to ``MAX_COUNTED_SKIPS``."""
+        """Count the occurrences strictly between two times, up to ``MAX_COUNTED_SKIPS``."""
         for count in range(MAX_COUNTED_SKIPS):
             after_ms = self.next_after(after_ms)
             if after_ms >= before_ms:
@@ -87,7 +88,7 @@ class Cron:
 
 
 class ScheduleState(Struct, frozen=True, omit_defaults=True):
-    """What the store knows of a function's schedule. The names of the fields are a stored format.
+    """The state of a function's schedule in the Raft store. The field names are part of the storage format.
 
     ``spans`` has the sorted, inclusive time ranges in which no occurrence may start any more. A single "last run"
     would not do: a clock that was a year ahead for a moment would then stop the schedule for a year.
@@ -101,7 +102,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def new(cls, cron: Cron, now_ms: int, last_ms: int) -> ScheduleState:
-        """A schedule begins with its next occurrence, even if the next scheduler's clock is a day behind."""
+        """Create a state that starts at the next occurrence, even if a later scheduler's clock is a day behind."""
         return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
 
     @classmethod
@@ -135,7 +136,8 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
             gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
-            gaps.pop(len(earlier), None)  # the schedule is now running in this one
+            # Merge the two closest spans, but never across the gap that contains the next occurrences.
+            gaps.pop(len(earlier), None)
             at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]
         return replace(self, spans=tuple(spans), last_ms=occurrence_ms, skipped=self.skipped + skipped)

@@ -1,4 +1,4 @@
-"""``Execution``: one attempt to run one job on a worker, from its claim to its outcome. ``replay/`` has its parts."""
+"""``Execution``: one attempt to run a job, from its claim to its outcome. Its components are in ``replay/``."""
 
 from __future__ import annotations
 
@@ -70,13 +70,15 @@ from zmesh.state.protocol.kv_store import VALUE_BYTES, Delete, KeyValue, Operati
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10  # in the transaction that ends a job, beside its other writes
-MAX_LISTED_CHILDREN: Final = 1000  # of a job that is done; the link to each is a key in the store
+# The transaction that ends a job deletes at most this many keys, which leaves room for its other writes.
+MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10
+# A successful job keeps the links to at most this many children, because each link is a key in the store.
+MAX_LISTED_CHILDREN: Final = 1000
 T = TypeVar("T")
 
 
 class JobScope(NamedTuple):
-    """Where the current task is within a job."""
+    """The job attempt and the replay scope that the current task runs in."""
 
     execution: Execution
     scope: Scope
@@ -86,7 +88,7 @@ class JobScope(NamedTuple):
 
 
 def current_scope() -> JobScope | None:
-    """None unless the current task belongs to a job that is still running on this event loop."""
+    """Return the current task's scope, or None unless its job is still running on this event loop."""
     job = RUNNING_JOB.get()
     scope = SCOPE.get()
     return JobScope(job, scope) if isinstance(job, Execution) and scope is not None and job.is_running_here else None
@@ -127,13 +129,16 @@ class Execution(JobInvocation):
         self._slot = attempt.slot
         self._output = attempt.output
         self._log = AttemptLog(attempt)
-        self._attempts_bytes = 0  # of the stored earlier attempts and their logs
+        self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        self._root: Scope | None = None  # from the start of the function
-        self._slot.hold()  # until then
-        self._awaited: list[Subprocess] = []  # when the function was interrupted; its cleanup may still end them
+        # The root scope is created when the function starts. Until then, the execution itself holds the slot.
+        self._root: Scope | None = None
+        self._slot.hold()
+        # The function was waiting for these subprocesses when it was interrupted. They are only killed in ``close``,
+        # because the function's cleanup may still end them.
+        self._subprocesses: list[Subprocess] = []
         self._storing_timeout: asyncio.Task[None] | None = None
-        self._handover: tuple[JobRecord, list[Operation]] | None = None  # its record and writes
+        self._handover: tuple[JobRecord, list[Operation]] | None = None
         if record.state is JobState.CANCELLED:
             self.cancel(revision)
 
@@ -143,7 +148,7 @@ class Execution(JobInvocation):
 
     @property
     def revision(self) -> int:
-        """That of the fence."""
+        """The revision of the claim, which fences this attempt's writes."""
         return self._claim.revision
 
     @property
@@ -153,7 +158,7 @@ class Execution(JobInvocation):
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the function can start nothing more."""
+        """Whether the attempt is over, so that the function can start no more operations."""
         return self._lifecycle.is_over
 
     @property
@@ -162,7 +167,7 @@ class Execution(JobInvocation):
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the job only waits, and the store knows that."""
+        """Whether the job is only waiting, and is stored as suspended with all of its writes flushed."""
         if self._slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
             return False
         return self._claim.is_stored_as_suspended and self._output.is_flushed
@@ -190,7 +195,7 @@ class Execution(JobInvocation):
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """The keys of the links to those children for which a replay does not wait again."""
+        """Return the store keys of the links to the children that a replay will not wait for again."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
         return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
@@ -207,9 +212,10 @@ class Execution(JobInvocation):
             self._lifecycle.start()
             try:
                 outcome = await self._call_function(data, began + (limit_s or inf))
-            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # it becomes the job's error
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # Any error is the job's outcome.
                 if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
-                    self._lifecycle.stop()  # unless the cancellation comes from there, the worker is being closed
+                    # Either the attempt was already stopped, or the worker is closing.
+                    self._lifecycle.stop()
                 outcome = error
             self._lifecycle.end()
             self._count_attempt(outcome, began)
@@ -222,7 +228,7 @@ class Execution(JobInvocation):
             self.close()
             if isinstance(outcome, BaseException):
                 release_locals(outcome)
-            del outcome  # The traceback of an error keeps this frame.
+            del outcome  # An error's traceback references this frame.
         if self._claim.store_error is not None:
             raise self._claim.store_error
 
@@ -240,7 +246,7 @@ class Execution(JobInvocation):
         with tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
-                self._claim.update(trace=headers)  # later attempts belong to this trace
+                self._claim.update(trace=headers)  # Later attempts continue this trace.
             arguments = await self._load(data)
             self._root = root = Scope(self._attempt)
             self._slot.release()
@@ -263,13 +269,16 @@ class Execution(JobInvocation):
             return encode_result(server.signature, returned)
 
     async def _load(self, data: Sequence[KeyValue]) -> dict[str, Any]:
-        """Read the history. Returns the arguments."""
+        """Load the job's history, and return its decoded arguments."""
         record = self.record
         values = self._journal.load(data)
         self._output.load(values)
         if record.starts > 1:
-            self._attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
-        if self._claim.is_cancelled and not self._journal.has_entries:  # it has nothing to clean up
+            self._earlier_attempts_bytes = sum(
+                len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT)
+            )
+        # A cancelled job without a history has nothing to clean up.
+        if self._claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
         if JOB_ARGUMENTS not in values:
             raise InvalidArguments(f"{self.function}: the job's stored arguments are missing")
@@ -283,7 +292,8 @@ class Execution(JobInvocation):
             arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
-        if record.is_unblocked:  # that is for this attempt, and not for a later deploy
+        # Unblocking applies only to this attempt, and not after a later deploy.
+        if record.is_unblocked:
             self._claim.update(is_unblocked=False)
         if arguments.completion is not None:
             self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.completion))
@@ -293,7 +303,7 @@ class Execution(JobInvocation):
         return arguments.values
 
     async def _let_steps_finish(self, root: Scope) -> None:
-        """The function has raised, perhaps in ``gather``. A retry need not repeat the steps that are still running."""
+        """Let running steps finish after the function has raised, as in ``gather``, so that a retry can skip them."""
         if self._lifecycle.state is AttemptState.RUNNING:
             self._slot.hold()
             root.close()
@@ -305,7 +315,8 @@ class Execution(JobInvocation):
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
         lifecycle = self._lifecycle
-        if lifecycle.state is AttemptState.STOPPED:  # whoever has stopped it ends the claim
+        # The code that stopped the attempt is responsible for ending the claim.
+        if lifecycle.state is AttemptState.STOPPED:
             return
         if self._claim.is_cancelled:
             await self._end_cleanup(outcome)
@@ -321,8 +332,9 @@ class Execution(JobInvocation):
             await self._store_result(outcome)
 
     def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
-        """Returns the record to store, and the writes of this attempt and its log for the same transaction."""
-        if not record.began_ms:  # the job was only claimed to fail it
+        """Return the record to store, and the writes that save this attempt and its log in the same transaction."""
+        # There is no attempt to store if the job was only claimed to be marked as failed.
+        if not record.began_ms:
             return record, []
         attempt = replace(latest_attempt(self.record), outcome=outcome, ended_ms=self._runtime.wall_ms(), **error)
         writes = [put_attempt(self._journal.prefix, attempt), *self._log.close()]
@@ -335,7 +347,7 @@ class Execution(JobInvocation):
         await self._claim.requeue(record, *writes)
 
     async def _store_result(self, result: StoredResult) -> None:
-        """End the job as done. Its arguments and history are deleted. A timeline, its attempts and children stay."""
+        """End the job as done. Delete its arguments and history, but keep its timeline, attempts and children."""
         keys = self._store.keys
         prefix = self._journal.prefix
         self._report_unreplayed_steps()
@@ -356,7 +368,8 @@ class Execution(JobInvocation):
         data_keys, kept_bytes = self._unneeded_keys()
         size += kept_bytes
         writes += map(Delete, data_keys[:MAX_DELETES])
-        writes.append(Range(prefix + JOB_ANSWER))  # those that came early or too late
+        # Read the unused answers, which arrived early or too late, so that they can be deleted below.
+        writes.append(Range(prefix + JOB_ANSWER))
         record = replace(without_error(without_worker_fields(self.record)), state=JobState.DONE, data_bytes=0)
         has_more = len(data_keys) > MAX_DELETES or result.json is not None or record.question_number > 0
         has_data = has_more or kept_bytes > 0 or record.starts > 1
@@ -368,10 +381,10 @@ class Execution(JobInvocation):
                 await retry_until_available(collect_chunks, self._store.strong, prefix)
 
     def _unneeded_keys(self) -> tuple[list[str], int]:
-        """The data keys to delete when the job is done, and the size of those that stay."""
+        """Return the data keys to delete when the job is done, and the size of the data that is kept."""
         start = len(self._journal.prefix)
         unneeded = []
-        kept_bytes = self._attempts_bytes + self._output.size_bytes
+        kept_bytes = self._earlier_attempts_bytes + self._output.size_bytes
         children = 0
         for key in self._journal.keys:
             if key.startswith(JOB_CHILD, start) and children < MAX_LISTED_CHILDREN:
@@ -398,8 +411,9 @@ class Execution(JobInvocation):
         server = self._context.server
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
-            error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
-        missed = isinstance(error, UnrecordedValue)  # the job was unblocked, so the failed step runs again
+            error = error.exceptions[0]  # A TaskGroup's own message does not name the cause.
+        # An unblocked job has needed a value that was never recorded, so the failed step runs again.
+        is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
         writes = self._journal.take_batch()
@@ -411,9 +425,10 @@ class Execution(JobInvocation):
             record, "failed", error_type=error_type, error_text=text, traceback=traceback
         )
         writes += attempt_writes
-        if missed or is_store_outage(error):  # no fault of the job, so it does not count
+        # These errors are not the job's fault, so they do not use up a retry.
+        if is_unrecorded or is_store_outage(error):
             wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
-            obstacle = "" if missed else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
+            obstacle = "" if is_unrecorded else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
             await self._claim.requeue(waiting, *writes)
             return
@@ -465,12 +480,12 @@ class Execution(JobInvocation):
         is_running = self.needs_slot and self._lifecycle.state is not AttemptState.ENDED
         if is_running or self.has_threads:
             age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
-            self._awaited += awaited_subprocesses(self._stacks(), age_s)
+            self._subprocesses += awaited_subprocesses(self._stacks(), age_s)
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     def cancel(self, revision: int) -> None:
-        """The job was cancelled, by the write to its open key at this revision. Its function may clean up."""
+        """Handle the cancellation that was written at this revision. The job's function may still clean up."""
         self._claim.note_cancelled(revision)
 
     def _on_cancel(self) -> None:
@@ -485,7 +500,8 @@ class Execution(JobInvocation):
         grace_s = self._context.grace_s
         self._slot.hold()
         try:
-            await self._slot.acquire()  # the time counts from when the job can use it
+            # The grace period starts once the job has a concurrency slot.
+            await self._slot.acquire()
             began = self._lifecycle.loop.time()
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
@@ -497,7 +513,7 @@ class Execution(JobInvocation):
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
             await self._log.flush()
-            with suppress(NetworkError):  # the worker finds that out by itself
+            with suppress(NetworkError):  # The worker detects store errors by itself.
                 await self._claim.settle()
             self.stop()
 
@@ -534,8 +550,8 @@ class Execution(JobInvocation):
         if self._root is not None:
             self._root.close()
         self._lifecycle.cancel_tasks()
-        while self._awaited:
-            kill_with_descendants(self._awaited.pop())
+        while self._subprocesses:
+            kill_with_descendants(self._subprocesses.pop())
 
     async def wait_closed(self) -> None:
         """After ``close``: wait until no task and no thread of this attempt runs any more."""
@@ -545,11 +561,13 @@ class Execution(JobInvocation):
     async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
         """Requeue the job as soon as its running steps are recorded. After ``grace_s``, they are cancelled."""
         await self._slot.drain(grace_s)
-        if waits_for_threads and self.has_threads:  # a thread cannot be stopped, so the job would run on two nodes
+        # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
+        if waits_for_threads and self.has_threads:
             await self._slot.drain(None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
-            if self._handover is None:  # a drain and a shutdown both get here, and either transaction may win
+            # A drain and a shutdown can both get here. Either transaction may win, so both use the same writes.
+            if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
                 state = JobState.ASKING if record.question_id else JobState.QUEUED
                 record, writes = self._end_attempt(replace(record, state=state), "moved")
@@ -586,7 +604,7 @@ class Execution(JobInvocation):
         if scope is not None and scope.attempt is self._attempt:
             return scope
         if self._root is None:
-            raise asyncio.CancelledError  # unreachable: only the function has the context
+            raise asyncio.CancelledError  # Unreachable: the root scope exists before the function runs.
         return self._root
 
     def key(self, name: str) -> str:
@@ -614,7 +632,8 @@ class Execution(JobInvocation):
             identity = f"id {function}/{job_id}".encode()
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            if spelling is not None and operation.is_shared:  # the order of the calls may differ in each attempt
+            # Several tasks make this same call, in an order that may vary, so derive the id from the operation.
+            if spelling is not None and operation.is_shared:
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)
 
@@ -651,11 +670,11 @@ class Execution(JobInvocation):
 
 
 class _Undecodable(Exception):
-    """This worker's code cannot read the job's arguments. A worker with other code may."""
+    """This worker's code cannot decode the job's arguments. A worker with other code may be able to."""
 
 
 class NotReplayable(Exception):
-    """The ``error_type`` of a job that has left its history under ``restart_after_every_step``."""
+    """The ``error_type`` of a job that has diverged from its history under ``restart_after_every_step``."""
 
 
 class TimeLimitExceeded(Exception):

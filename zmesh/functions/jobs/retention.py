@@ -24,17 +24,22 @@ from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn,
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_RETAINED_JOBS: Final = 10_000  # successful ones, and as many others
+# This limit applies separately to successful jobs, and to failed or cancelled jobs.
+MAX_RETAINED_JOBS: Final = 10_000
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 RETENTION_RULE: Final = f"finished jobs are kept for a week, up to the last {MAX_RETAINED_JOBS:,} and a size limit"
-RECLAIM_INTERVAL_S: Final = 60.0  # while the store is nearly full
-RECLAIM_TO_RATIO: Final = 0.7  # of the store's budget
-RECLAIM_AFTER_MS: Final = 5 * 60 * 1000  # so that callers can read their results even from a full store
-KEPT_DIVISOR: Final = 16  # finished jobs that use less than 1/16 of the budget are not what fills the store
+# While the store is nearly full, finished jobs are deleted at this interval, down to this ratio of its budget.
+RECLAIM_INTERVAL_S: Final = 60.0
+RECLAIM_TO_RATIO: Final = 0.7
+# Finished jobs are kept for at least this long, so that callers can read their results even from a full store.
+RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
+# Finished jobs may keep 1/16 of the budget, because so little cannot be the reason why the store is full.
+KEPT_DIVISOR: Final = 16
 # Pruning reads the list of all ended jobs. So it waits for this many jobs to end, or for 1/16 of the limit in bytes.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
-BATCH: Final = MAX_TXN_OPERATIONS // 5  # jobs in one transaction, and transactions at a time
+# This limits both the jobs that one transaction deletes, and the number of concurrent transactions.
+BATCH: Final = MAX_TXN_OPERATIONS // 5
 _ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
 _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
@@ -56,22 +61,22 @@ class JobRetention:
         self._runtime = runtime
         self._tasks = runtime.tasks
         self._budget = store.budget
-        self._added_bytes = 0  # of the jobs that this node has ended since it last pruned
+        self._bytes_since_prune = 0
         self._is_due = False
         self._prune_task: asyncio.Task[None] | None = None
 
     def record_end(self, done: TxnDone, size: int) -> None:
         """Count a job that this node has ended. ``done`` is the reply to ``JobKeys.end_writes``."""
-        self._added_bytes += ENDED_JOB_BYTES + size
+        self._bytes_since_prune += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
-        if is_due_by_count or self._added_bytes > self._budget.function_limit_bytes // PRUNE_BYTES_DIVISOR:
+        if is_due_by_count or self._bytes_since_prune > self._budget.function_limit_bytes // PRUNE_BYTES_DIVISOR:
             self.prune_soon()
 
     def prune_soon(self) -> None:
         """Prune in the background."""
         self._is_due = True
-        self._added_bytes = 0
+        self._bytes_since_prune = 0
         if self._prune_task is None or self._prune_task.done():
             with without_deadline():
                 self._prune_task = self._tasks.spawn(self._prune(), "cleanup of finished jobs")
@@ -91,7 +96,8 @@ class JobRetention:
                     cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
                     await retry_until_available(self._record_cause, cause)
                 await self._delete_in_batches(expired)
-        except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
+        except NetworkError as error:
+            # A caller that has cancelled a job may lack permission to delete its steps. A worker deletes them later.
             logger.debug("cannot remove finished jobs right now: %s", error)
 
     async def entries(self) -> list[KeyValue]:
@@ -125,12 +131,12 @@ class JobRetention:
         return f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
 
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
-        """The expired jobs, without those whose parent may still run."""
+        """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
         exists: dict[str, bool | None] = {"": False}
         for first in range(0, len(parent_keys), MAX_TXN_OPERATIONS):
             batch = parent_keys[first : first + MAX_TXN_OPERATIONS]
-            if await self._any_exists(batch) is False:  # as usual, all these parents have finished
+            if await self._any_exists(batch) is False:  # Usually, all the parents have finished.
                 exists.update(dict.fromkeys(batch, False))
             else:
                 for key in batch:
@@ -143,7 +149,7 @@ class JobRetention:
         ]
 
     async def _any_exists(self, keys: Sequence[str]) -> bool | None:
-        """None if the policy does not let this node read all of them. Their values are not transferred."""
+        """Check whether any key exists, without transferring values. Returns None if the policy denies a read."""
         try:
             done = await retry_until_available(self._store.transact, Txn(tuple(map(absent, keys)), ()), STORE_TIMEOUT_S)
         except Refused:
@@ -162,7 +168,8 @@ class JobRetention:
                 writes.append(Delete(keys.status + job.job_id))
                 writes.append(Delete(keys.result + job.job_id))
                 if job.is_done is False:
-                    writes.append(Delete(keys.open + job.job_id))  # no worker has come to run its cleanup steps
+                    # A cancelled job still has its open key if no worker has run its cleanup steps.
+                    writes.append(Delete(keys.open + job.job_id))
             if job.has_only_log and job.is_done:
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
                 writes.append(Delete(entry.key))

@@ -97,16 +97,20 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
 
-WORKER_CHECK_INTERVAL_S: Final = 2.0  # while a caller waits for a job
-REGISTRATION_S: Final = (
-    10.0  # from the announcement of a function until its worker is in the store, which it may create
-)
-VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
-TRACEBACK_TIMEOUT_S: Final = 2.0  # after which a job's error is raised without its traceback
-DEPARTURE_TIMEOUT_S: Final = 1.0  # by which an unavailable store may delay a worker's shutdown
-SHORT_JOB_S: Final = 0.05  # for how long the first read of a job that was just spawned waits for its end
-# Early answers are not a part of the backlog's size, so they have limits of their own.
-MAX_EARLY_ANSWERS: Final = 100  # of one job
+# While a caller waits for a job, the node checks at this interval whether there is a worker.
+WORKER_CHECK_INTERVAL_S: Final = 2.0
+# A worker has this long to register after announcing its function, because it may have to create the store first.
+REGISTRATION_S: Final = 10.0
+# ``answer`` waits this long for the worker to accept or reject the answer.
+VALIDATION_TIMEOUT_S: Final = 2.0
+# If reading a job's traceback takes longer than this, the job's error is raised without it.
+TRACEBACK_TIMEOUT_S: Final = 2.0
+# An unavailable store delays a worker's shutdown by at most this time.
+DEPARTURE_TIMEOUT_S: Final = 1.0
+# The first read of a job that was just spawned waits this long for the job to end.
+SHORT_JOB_S: Final = 0.05
+# Early answers do not count toward the backlog's size, so their number per job and their size are limited.
+MAX_EARLY_ANSWERS: Final = 100
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 NEEDS_LATER_WORKER: Final = (
     "no worker can replay the job's history, because all run an earlier version of zmesh: start one with this version"
@@ -129,7 +133,7 @@ class Parent(NamedTuple):
     function: str
     job_id: str
     record: JobRecord
-    revision: int  # of its claim
+    revision: int  # the revision of the parent's claim
 
     @property
     def name(self) -> str:
@@ -152,7 +156,7 @@ class GuardFailed(Exception):
 
 
 class _StatusWaiter:
-    """What the shared watch has for one caller that waits for one job."""
+    """The state of one caller that waits for a job through the shared watch."""
 
     __slots__ = ("must_read", "status", "wakeup")
 
@@ -192,20 +196,25 @@ class JobStore(ABC):
         self.retention = JobRetention(strong, self.keys, runtime)
         self.timeout_s = DefaultTimeout(runtime.with_min_wait(STORE_TIMEOUT_S))
         self._large_spawns = LargeSpawns()
-        self.latest_revision = 0  # of the last change of a status that this node has made or seen
+        # This is the revision of the last status change that this node has made or seen.
+        self.latest_revision = 0
         self._processes = processes
         self._tasks = runtime.tasks
         self.catalog = catalog
-        self._workers: frozenset[str] = frozenset()  # as of the last read
-        self._lacks_workers = False  # that read has found none, and none was about to register
-        self.stall_reason = ""  # that read has found all workers stalled
-        self.worker_format = JOB_FORMAT  # the latest storage format that one of the workers knows, if there are any
-        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
+        # These four attributes describe the workers as of the last read. Workers are not lacking if one is about to
+        # register. ``stall_reason`` is set only if all workers are stalled. ``worker_format`` is the latest storage
+        # format that any worker supports.
+        self._workers: frozenset[str] = frozenset()
+        self._lacks_workers = False
+        self.stall_reason = ""
+        self.worker_format = JOB_FORMAT
+        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by status key
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
-        self._watch_revision = inf  # of the watch's last change, once it has had one
+        # This is the revision of the last change that the watch has delivered, or infinity before the first change.
+        self._watch_revision = inf
         self._last_spawn = "", 0  # the id and the revision of the job that this node has queued last
-        self._watch_error: NetworkError | None = None  # the error that has ended the watch
+        self._watch_error: NetworkError | None = None
 
     def record_revision(self, revision: int) -> None:
         """Remember a change of a status, so that ``JobIndex`` can wait until it has that change too."""
@@ -305,7 +314,8 @@ class JobStore(ABC):
         keys = self.keys
         status_key = keys.status + job_id
         writes = [*keys.count_writes("in", record), *other_writes]
-        if parent is not None:  # the fence keeps a cancelled parent from spawning a child that nobody cancels
+        # The fence keeps a cancelled parent from spawning a child that nobody would cancel.
+        if parent is not None:
             record = parent.adopted(record)
             guards = (*guards, parent.fence)
             writes.append(parent.link(self.function, job_id))
@@ -317,15 +327,18 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # This comes first, because a later grant would count jobs that the quota check has not.
+                # Build this condition before checking the quota. A later grant would include jobs that the quota check
+                # has not counted.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
                     needs_new_grant = False
-                if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
+                # Check the quota for each grant. Otherwise, concurrent requests of one owner would all pass.
+                if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
+                # The first spawn always fails its condition, so use that branch to add the function to the directory.
+                if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
                 # Without a grant, the transaction is certain to fail, and only reads the counters.
                 txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
@@ -349,14 +362,14 @@ class JobStore(ABC):
 
     @abstractmethod
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner may add no job. A spawn has a ``new_id``, and adds none if it is taken."""
+        """Raise ``BacklogFull`` if an owner has reached its quota, unless a job with ``new_id`` already exists."""
 
     async def count_free_bytes(self) -> int:
         """The free bytes of the backlog. The next query of ``JobIndex`` sees all jobs that were counted."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
-        for counter in counters:  # each is written together with a status
+        for counter in counters:  # Each counter is written together with a status.
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
 
@@ -393,7 +406,11 @@ class JobStore(ABC):
         return len(self._workers)
 
     def _update_workers(self, entries: Sequence[KeyValue]) -> None:
-        """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
+        """Update what is known about the workers from their registrations.
+
+        Dead workers are skipped. Other workers normally revoke their leases, but the last worker to die stays
+        registered until its lease expires.
+        """
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
         before = self._lacks_workers, self.stall_reason, self.worker_format
@@ -417,7 +434,7 @@ class JobStore(ABC):
         )
 
     def obstacle_of(self, record: JobRecord) -> str:
-        """Why a job cannot continue, as of the last read; otherwise ""."""
+        """Return why a job cannot continue, as of the last read, or "" if it can."""
         if record.has_ended:
             return ""
         if record.is_blocked:
@@ -439,7 +456,7 @@ class JobStore(ABC):
         return JobStatus(**fields)
 
     def state_of(self, record: JobRecord) -> JobState:
-        """Without any worker, a job that is stored as running counts as queued."""
+        """Return a job's public state. Without any worker, a job that is stored as running counts as queued."""
         if record.is_blocked and record.state is JobState.QUEUED:
             return JobState.BLOCKED
         return JobState.QUEUED if self._lacks_workers and record.state is JobState.RUNNING else record.state
@@ -450,15 +467,15 @@ class JobStore(ABC):
         if state is None:
             return None
         last = None
-        with suppress(UnknownJob):  # this reads the workers too
+        with suppress(UnknownJob):  # The read also updates ``blocked_reason``.
             last = self.status_of(*await self.read(state.last_job_id))
         now_ms = self.runtime.wall_ms()
         next_ms = 0
-        with suppress(UsageError):  # this machine does not know the time zone
+        with suppress(UsageError):  # This machine may not know the time zone.
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
             if self.blocked_reason and cron.next_after(state.spans[-1][1]) < now_ms - RETENTION_MS:
-                return None  # its function was probably removed
+                return None  # The function was probably removed.
         is_overlapping = last is not None and not last.has_ended and 0 < next_ms <= now_ms
         overlap = describe_overlap(self.function, state.last_job_id) if is_overlapping else ""
         return JobSchedule(
@@ -490,7 +507,8 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        if record.worker_format >= FORMAT_5:  # else its last worker has not kept the ring up to date
+        # Workers of earlier formats do not update the ring buffer of recent steps.
+        if record.worker_format >= FORMAT_5:
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
                 return latest_steps(ring)
@@ -515,19 +533,19 @@ class JobStore(ABC):
         return replace(attempt, outcome="moved" if departed == record.worker.encode() else "lost")
 
     async def interrupted_attempt_writes(self, record: JobRecord) -> tuple[Put, ...]:
-        """What the claim of a job with this record must store about the attempt before it."""
+        """Return the writes by which a new claim records the job's previous, interrupted attempt."""
         if not has_unstored_attempt(record):
             return ()
         attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))
         return (put_attempt(self.keys.data(record), attempt),)
 
     async def note_departure(self, worker: str) -> None:
-        """Mark the suspended jobs that a worker leaves behind as moved and not lost, with one write for all."""
+        """Record a worker's graceful exit, so that the attempts of its suspended jobs count as moved, not lost."""
         write = Put(self.keys.departure(worker), worker.encode())
         await self.strong.transact(Txn((), (write,)), DEPARTURE_TIMEOUT_S)
 
     async def traceback(self, record: JobRecord) -> str:
-        """That of a failed job; "" if it has none, or the store is unavailable."""
+        """Return a failed job's traceback, or "" if there is none or the store is unavailable."""
         with suppress(MinorityPartition):
             key = attempt_key(self.keys.data(record), record.starts)
             entry = await self.strong.value(key, self.runtime.with_min_wait(TRACEBACK_TIMEOUT_S))
@@ -542,7 +560,7 @@ class JobStore(ABC):
         return [] if record.state is JobState.DONE else list(await self.child_links(record))
 
     async def child_links(self, record: JobRecord) -> dict[tuple[str, str], int]:
-        """The function and the id of each child, the oldest first, with the revision of the link to it."""
+        """Map each child's (function, id) to the revision of its link, the oldest child first."""
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
         links.sort(key=lambda link: link.create_revision)
@@ -646,7 +664,7 @@ class JobStore(ABC):
 
     async def _check_workers(self) -> None:
         """Let the waiters and the operator know whether there is a worker."""
-        with suppress(NetworkError):  # an unavailable store has an incident of its own
+        with suppress(NetworkError):  # The store reports its own outage.
             await self.count_workers()
         incidents = self.runtime.incidents
         if self.blocked_reason and self._waiters:
@@ -672,7 +690,8 @@ class JobStore(ABC):
             self._watch_revision = status.mod_revision
             for waiter in self._waiters.get(status.key, ()):
                 waiter.status = status
-                if not self._workers:  # a job that changes may have found its first worker
+                # The change may come from a new worker, so read the list of workers again.
+                if not self._workers:
                     waiter.must_read = True
                 waiter.wakeup.set()
 
@@ -732,7 +751,8 @@ class JobStore(ABC):
                     f"the answer has {len(data):,} bytes, but an early answer can have at most "
                     f"{MAX_EARLY_ANSWER_BYTES:,}: send it when job {job_id!r} asks"
                 )
-            counter_key = self.keys.data(record) + JOB_ANSWER  # its version is the number of early answers
+            # The version of this key counts the early answers.
+            counter_key = self.keys.data(record) + JOB_ANSWER
             answer_key = counter_key + question_id
             conditions = (
                 unchanged(status.key, status.mod_revision),
@@ -753,7 +773,7 @@ class JobStore(ABC):
                 )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """A validation error may concern an earlier answer, and this answer may have been accepted since."""
+        """Check that the worker has rejected this answer. The stored validation error may concern an earlier answer."""
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
         record, _ = self._decode(job_id, item_at(done, 0))
@@ -770,7 +790,8 @@ class JobStore(ABC):
             entry = item_at(done, 1)
             if record.has_ended or (only_if is not None and not only_if(record)):
                 return False
-            if entry is None:  # no worker writes such a status
+            # An unfinished job always has an open key, unless the stored data is inconsistent.
+            if entry is None:
                 raise WrongJobState(
                     f"job {job_id!r} is marked as {record.state}, but is missing from the job queue, so its record is "
                     "inconsistent"
@@ -854,11 +875,11 @@ def _has_ended(status: KeyValue) -> bool:
 
 
 def _is_interrupted(record: JobRecord) -> bool:
-    """Whether a job's function has started and has neither returned nor raised, so that it may have to clean up."""
+    """Whether a job's function has started but neither returned nor raised, and so may have to clean up."""
     return bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
 
 
 def _revision_at(done: TxnDone, index: int) -> int:
-    """When the key of the ``Get`` at this position was last written; 0 if it does not exist."""
+    """Return the revision of the key that the ``Get`` at ``index`` has read, or 0 if the key does not exist."""
     entry = item_at(done, index)
     return 0 if entry is None else entry.mod_revision

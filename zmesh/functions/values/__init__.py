@@ -2,16 +2,17 @@
 
 An annotation is resolved once into a graph of ``Type`` nodes. Validation, the JSON schema and the checks before sending
 all follow that graph. msgspec encodes and decodes, and pydantic validates its own models and metadata. The entry points
-are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a value to msgspec wherever it is exact.
+are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a value to msgspec wherever msgspec preserves
+it exactly.
 
 - ``mismatch``: the error of this package, with the path of the wrong value, and its warnings.
 - ``graph``: the nodes of a resolved type, and how a value is traversed along them.
 - ``resolver``: turns an annotation into such a graph.
-- ``constraints``: constraints, however they are spelled.
+- ``constraints``: one representation for the constraints of msgspec, pydantic and annotated-types.
 - ``loading``: builds and validates a typed value from plain data.
 - ``unions``: which member of a union a piece of data stands for.
 - ``classes``: the names of classes in payloads, and the subclass that a name selects.
-- ``checks``: checks of typed values, for what msgspec and pydantic let through.
+- ``checks``: rejects invalid values that msgspec and pydantic accept.
 - ``sending``: what is checked, and which classes are named, before a value is encoded.
 - ``declared``: reduces a value to its declared fields, for JSON and the gateway.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.

@@ -54,7 +54,8 @@ from zmesh.functions.values.wire import ATOMS, is_model
 Names = Mapping[str, Any]
 
 CACHED_TYPES: Final = 512
-MAX_NAMED_TYPES: Final = 10_000  # in one annotation; a generic class can expand without end
+# An annotation may contain at most this many named types, because a generic class can expand without end.
+MAX_NAMED_TYPES: Final = 10_000
 _SCALARS: Final = (
     *(type(None), bool, int, float, str, bytes, bytearray, memoryview, decimal.Decimal, uuid.UUID),
     *(datetime.datetime, datetime.date, datetime.time, datetime.timedelta, msgspec.Raw, msgspec.msgpack.Ext),
@@ -76,7 +77,10 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
 def resolve(annotation: Any, names: Names | None = None) -> Type:
-    """Raises ``Mismatch`` if no value of the type can be received. ``names`` resolve its forward references."""
+    """Return the type graph of an annotation, looking up forward references in ``names``.
+
+    Raises ``Mismatch`` if no value of the type can be received.
+    """
     try:
         root = _Resolver(names or {}).run(annotation)
         _spread_traits(root)
@@ -90,14 +94,14 @@ def resolve(annotation: Any, names: Names | None = None) -> Type:
 
 
 def evaluated(annotation: Any, module_names: Names, local_names: Names) -> Any:
-    """An annotation with its strings evaluated. Raises what evaluating them raises."""
+    """Evaluate the forward references in an annotation. Errors such as ``NameError`` propagate."""
     holder = types.SimpleNamespace(__annotations__={"hint": annotation})
     return typing.get_type_hints(holder, dict(module_names), local_names, include_extras=True)["hint"]
 
 
 def without_aliases(annotation: Any) -> Any:
-    """What a name from a ``type`` statement stands for."""
-    for _ in range(100):  # an alias may name itself
+    """Expand an alias from a ``type`` statement to the type that it stands for."""
+    for _ in range(100):  # The loop is bounded, because an alias may refer to itself.
         alias = typing.get_origin(annotation) or annotation
         if not _is_alias(alias):
             break
@@ -121,7 +125,7 @@ def specialized(cls: Any, base: Any) -> Any:
 
 
 def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
-    """The values that make the hints equal to the arguments, for each of their type variables."""
+    """Match hints against concrete types, and yield each type variable with the type that it is bound to."""
     for hint, argument in zip(hints, arguments, strict=False):
         if isinstance(hint, typing.TypeVar):
             yield hint, argument
@@ -130,7 +134,7 @@ def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterato
 
 
 def with_field_info(annotation: Any, field: Any) -> Any:
-    """The annotation of ``n: int = pydantic.Field(3, ge=1)`` as ``Annotated[int, Ge(1)]``."""
+    """Move a field's metadata into its annotation: ``n: int = Field(3, ge=1)`` gives ``Annotated[int, Ge(1)]``."""
     notes = [*field.metadata, *filter(None, [field.description])]
     if field.discriminator is not None:
         notes.append(sys.modules["pydantic"].Field(discriminator=field.discriminator))
@@ -138,7 +142,7 @@ def with_field_info(annotation: Any, field: Any) -> Any:
 
 
 class _Resolver:
-    """Builds the nodes of one annotation. The fields of classes wait in a queue, so a long chain needs no recursion."""
+    """Builds the type graph of one annotation. Classes are queued, so that deeply nested fields need no recursion."""
 
     def __init__(self, names: Names) -> None:
         self._root_names = names
@@ -229,7 +233,8 @@ class _Resolver:
             else:
                 target = evaluated(name, names, {})
             named.inner = self._type(target, names)
-            if not is_alias or type(alias).__module__ != "typing":  # msgspec does not know the backport
+            # msgspec gets neither forward references nor the aliases of typing_extensions, which it does not know.
+            if not is_alias or type(alias).__module__ != "typing":
                 named.traits.add(graph.NOT_FOR_MSGSPEC)
         return self._known[key]
 
@@ -238,7 +243,7 @@ class _Resolver:
         metadata = annotation.__metadata__
         foreign = [each for each in metadata if is_foreign(each)]
         pieces = list(flattened(foreign))
-        # pydantic ignores the time zones of annotated-types.
+        # pydantic ignores the ``Timezone`` constraint of annotated-types, so zmesh checks that itself.
         own = [each for each in (*metadata, *pieces) if type(each).__name__ in ("Meta", "Timezone")]
         if foreign:
             constraints = [constraint for each in pieces for constraint in constraints_of(each)]
@@ -301,7 +306,8 @@ class _Resolver:
         for name, field in fields.items():
             try:
                 kind = self._type(with_field_info(field.annotation, field), names)
-            except NameError:  # pydantic also knows the names of the function in which a model is defined
+            except NameError:
+                # Leave the field to pydantic, which can also resolve the local names of the model's enclosing function.
                 kind = Untyped(Any, graph.UNTYPED)
             if _has_before_validators(cls):
                 _mark_strict(kind, is_strict=False)
@@ -314,7 +320,7 @@ class _Resolver:
             yield RecordField(name, name, kind, field.is_required(), default, field.default_factory, aliases)
 
     def _hints(self, record: Record) -> dict[str, Any]:
-        """The annotations of a class's fields, with the arguments of generic classes in place."""
+        """Return the annotations of a class's fields, with type variables replaced by their arguments."""
         cls = record.cls
         try:
             hints = typing.get_type_hints(cls, include_extras=True)
@@ -327,14 +333,15 @@ class _Resolver:
         if not any(arguments.values()):
             return hints
         if record.flavor is Flavor.TYPED_DICT and any(arguments[base] for base in arguments if base is not cls):
-            record.traits.add(graph.NOT_FOR_MSGSPEC)  # it confuses the type variables of a class and its bases
+            # msgspec confuses the type variables of a TypedDict with those of its bases.
+            record.traits.add(graph.NOT_FOR_MSGSPEC)
         bases = list(reversed(arguments)) if record.flavor is not Flavor.TYPED_DICT else list(arguments)
         owners = {name: base for base in bases for name in getattr(base, "__annotations__", ())}
         return {name: _substituted(hint, arguments[owners.get(name, cls)]) for name, hint in hints.items()}
 
 
 def _scalar(scalar: Scalar) -> Type:
-    """msgspec supports only some values in an enum or a ``Literal``."""
+    """Choose what decodes an enum or a ``Literal``, because msgspec supports only some kinds of values in them."""
     if any(isinstance(each, enum.Enum) for each in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
@@ -342,7 +349,7 @@ def _scalar(scalar: Scalar) -> Type:
 
 
 def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
-    """MessagePack is validated in pydantic's lax mode, so the loader checks the plain values that must be strict."""
+    """Mark the scalars that the loader must check strictly, because pydantic validates MessagePack in lax mode."""
 
     def enters(each: Type) -> bool:
         notes = flattened(getattr(each.annotation, "__metadata__", ()))
@@ -355,7 +362,7 @@ def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
 
 
 def _has_before_validators(cls: Any) -> bool:
-    """Such a validator may turn any input into what a strict field demands."""
+    """Whether a model has a validator that sees raw input, and so may convert it for a strict field."""
     decorators = cls.__pydantic_decorators__
     validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
     return any(each.info.mode != "after" for each in validators)
@@ -416,12 +423,12 @@ def _declared_fields(record: Record, hints: Names) -> Iterator[tuple[str, str, A
 
 
 def _default_or_factory(default: Any) -> tuple[Any, Callable[[], Any] | None]:
-    """msgspec and attrs both wrap a default factory in a class with this name."""
+    """Return (default, factory). msgspec and attrs both wrap a default factory in a class named ``Factory``."""
     return (msgspec.NODEFAULT, default.factory) if type(default).__name__ == "Factory" else (default, None)
 
 
 def _is_required_key(cls: Any, name: str, hint: Any) -> bool:
-    """``__required_keys__`` is wrong if the annotations are strings."""
+    """Whether a TypedDict requires a key. ``__required_keys__`` alone is wrong if the annotations are strings."""
     while typing.get_args(hint):
         origin = typing.get_origin(hint)
         qualifier = getattr(origin, "_name", None)
@@ -461,7 +468,7 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
 
 
 def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
-    """What metadata adds to a schema, apart from constraints."""
+    """Return the JSON Schema keywords, such as ``description``, that metadata adds apart from constraints."""
     notes: dict[str, Any] = {}
     for each in metadata:
         if isinstance(each, msgspec.Meta) or is_field_info(each):
@@ -498,7 +505,7 @@ def _spread_traits(root: Type) -> None:
 
 
 def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
-    """The types that remain when leaves are removed until none is left."""
+    """Return the types from which a cycle can be reached, by repeatedly removing the leaves of the graph."""
     parts_left = {each: len(list(each.parts())) for each in parents}
     finite = [each for each in parents if not parts_left[each]]
     for each in finite:
@@ -525,7 +532,7 @@ def _overlap(one: Type, other: Type) -> bool:
 
 
 def _check_supported(kind: Type) -> None:
-    """Raises ``TypeError``."""
+    """Raise ``TypeError`` if values of a type cannot be serialized or validated."""
     if isinstance(kind, Constrained):
         _check_applicable(kind.constraints, kind.inner)
     if not isinstance(kind, Delegated):
@@ -533,7 +540,8 @@ def _check_supported(kind: Type) -> None:
     core = kind.core
     if isinstance(core, Opaque):
         with suppress(AttributeError, TypeError, RuntimeError):
-            if kind.adapter.json_schema() is not None:  # pydantic also validates what cannot be sent, such as functions
+            # Require a schema, because pydantic also validates values that cannot be sent, such as functions.
+            if kind.adapter.json_schema() is not None:
                 return
     elif kind.adapter is not None:
         return
@@ -549,7 +557,7 @@ def _check_supported(kind: Type) -> None:
 
 
 def _check_applicable(constraints: list[Constraint], kind: Type) -> None:
-    """A constraint that can apply to no value would be ignored."""
+    """Raise ``TypeError`` for a constraint that applies to no value of a type, and so would be silently ignored."""
     members = kind.core.leaves if isinstance(kind.core, Alternatives) else [kind]
     classes: list[type] = []
     for member in members:

@@ -2,7 +2,7 @@
 
 Each route of the API is an *operation*: a handler with the decorator ``@operation``, which declares its method, path,
 query parameters and response type. Both the Starlette route and the OpenAPI description are derived from that
-declaration, so they cannot disagree. Responses that last, such as watches and streams, are server-sent events.
+declaration, so they cannot disagree. Long-lived responses, such as watches and streams, are server-sent events.
 
 - ``context.py``: the gateway and the caller of a request.
 - ``operations.py``: the decorator, the parsing of query parameters, and the OpenAPI document.

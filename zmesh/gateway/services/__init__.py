@@ -1,8 +1,8 @@
 """What the gateway does for a client, whichever protocol the client speaks.
 
-HTTP, WebSocket, MCP, A2A and the commands of ``zmesh`` are frontends: they parse a request, call a service, and format
-the result. A service wraps one part of the node's API together with the checks of the client's rights, so that no
-frontend can forget a check or reveal more than another. Nothing here depends on Starlette.
+HTTP, WebSocket, ZeroMQ, MCP, A2A and the commands of ``zmesh`` are frontends: they parse a request, call a service, and
+format the result. A service wraps one part of the node's API together with the checks of the client's rights, so that
+no frontend can forget a check or reveal more than another. Nothing here depends on Starlette.
 
 - ``gateway.py``: what the requests of a frontend share: tokens, load, and the agents that send for clients.
 - ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
@@ -14,6 +14,6 @@ frontend can forget a check or reveal more than another. Nothing here depends on
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
 - ``topics.py``: listing topics, and observing them.
-- ``summaries.py``: payloads as one line for people.
+- ``summaries.py``: summarizes a payload in one readable line.
 - ``mesh_view.py``: snapshots of the mesh with its rates, for the dashboard.
 """

@@ -33,10 +33,13 @@ if TYPE_CHECKING:
     from zmesh.base.process.tasks import Tasks
     from zmesh.security import Token, Tokens
 
-TOKEN_POLL_S: Final = 1.0  # between two checks of the tokens of callers that are only waiting
-MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit log
+# The tokens of waiting callers are checked at this interval.
+TOKEN_POLL_S: Final = 1.0
+# This many revoked tokens are remembered, so that the audit log can name them.
+MAX_REVOKED: Final = 1000
 SUBSCRIBE: Final = "subscribe to"
-GENERATED_NAME: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
+# ``zmesh token`` generates such a name if the user gives none.
+GENERATED_NAME: Final = re.compile(r"token-\d+")
 NODE_RULE: Final = "the rights of the gateway's machine"
 TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 KEY_ADVICE: Final = "run 'zmesh token NAME --curve' on the gateway's machine, and use the keys that it prints"
@@ -45,7 +48,8 @@ T = TypeVar("T")
 Listener = Callable[[], None]
 
 _current_request: ContextVar[AuthorizedRequest | None] = ContextVar("request", default=None)
-_recorded: WeakSet[BaseException] = WeakSet()  # refusals that are counted already
+# These refusals have been recorded, and must not be counted again.
+_recorded: WeakSet[BaseException] = WeakSet()
 
 
 class Frontend(enum.StrEnum):
@@ -63,7 +67,7 @@ class ClientRights:
     """What one client may do.
 
     This base class is for the machine's own user, who has no token, and so has the rights of the node. The node
-    enforces those itself, so only subscriptions are checked here. ``Caller`` adds the restrictions of a token.
+    enforces its own rights, so only subscriptions are checked here. ``Caller`` adds the restrictions of a token.
 
     There are three kinds of check. ``may`` only answers, and is for filtering lists. ``decide`` raises and records a
     refusal. ``check`` also repeats the decision for as long as the running request lasts.
@@ -89,7 +93,7 @@ class ClientRights:
         return ""
 
     def may(self, act: str, target: str | int) -> bool:
-        """Whether the act is allowed. Nothing is counted or remembered: this is for leaving things out of lists."""
+        """Whether the action is allowed. Nothing is counted or recorded, so use this to filter lists."""
         return self._node_may(act, target)
 
     def _node_may(self, act: str, target: str | int) -> bool:
@@ -100,7 +104,7 @@ class ClientRights:
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
-        """Raise ``Refused`` unless the act is allowed. Refusals are counted, also those of an observed policy."""
+        """Raise ``Refused`` unless the action is allowed. Refusals are counted, even if the policy is only observed."""
         if not self._node_may(act, target):
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
@@ -109,7 +113,7 @@ class ClientRights:
                 raise
 
     def check(self, act: str, target: str | int) -> None:
-        """``decide`` now, and again at each change for as long as the running request lasts."""
+        """Call ``decide`` now, and again whenever the rights change during the current request."""
         self.decide(act, target)
         request = _current_request.get()
         if request is not None and request.rights is self and request.is_open:
@@ -120,22 +124,22 @@ class ClientRights:
         return True
 
     def check_valid(self) -> None:
-        """Raise ``Unauthenticated`` if the token has ended. Call it after each wait, before data moves."""
+        """Raise ``Unauthenticated`` if the token is expired or revoked. Call this after each wait, before any I/O."""
 
     def record_refusal(self, error: BaseException | None) -> None:
-        """Record the error that has ended a request, if it is a refusal of any node that is not recorded yet."""
+        """Record the error that has ended a request, if it is a ``Refused`` that has not been recorded yet."""
         if isinstance(error, Refused) and error not in _recorded:
             self._record(error, "node", "", NODE_RULE)
 
     def _record(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
         _recorded.add(error)
         who = f"token {self.name}" if self.name and rule else ""
-        with suppress(NetworkError):  # the network was left
+        with suppress(NetworkError):  # The node may have left the mesh.
             self.network.note_refusal(self.frontend, cause, who, what or str(error), rule)
         return error
 
     def listen(self, listener: Listener) -> Listener:
-        """Call ``listener`` whenever these rights may have changed. Returns a function that ends this."""
+        """Call ``listener`` whenever these rights may have changed. Returns a function that unsubscribes."""
         self._add_listener(listener)
         return partial(self._remove_listener, listener)
 
@@ -156,22 +160,22 @@ class ClientRights:
     def _notify_listeners(self) -> None:
         for listener in list(self._listeners):
             if listener in self._listeners:
-                with suppress(NetworkError):  # the network was left, which ends everything
+                with suppress(NetworkError):  # The node may have left the mesh.
                     listener()
 
 
 class Caller(ClientRights):
     """The rights of a client with a valid token.
 
-    An act is allowed only if three things allow it: the token's own limits (``zmesh token --may``), the policy for the
-    token's roles, and the rights of the gateway's node.
+    An action is allowed only if three things allow it: the token's own limits (``zmesh token --may``), the policy for
+    the token's roles, and the rights of the gateway's node.
     """
 
     def __init__(self, network: AgentNetwork, frontend: Frontend, tokens: TokenValidator, token: Token) -> None:
         super().__init__(network, frontend)
         self._tokens = tokens
         self._token = token
-        self._is_valid = True  # at the last check
+        self._is_valid = True  # the result of the last check
         self._limits = token.limits()
 
     @property
@@ -180,10 +184,10 @@ class Caller(ClientRights):
 
     @property
     def owner(self) -> str:
-        """The token's name, so that a renewed token, and one with that name on another machine, own the same jobs.
+        """The token's name. So a renewed token, or a token of that name on another machine, owns the same jobs.
 
-        A generated name says nothing about its user, and is reused once the token has ended. So it gets a part of the
-        token's digest as a suffix.
+        A generated name says nothing about its user, and is reused once the token is no longer valid. So such a name
+        gets a part of the token's digest as a suffix.
         """
         return f"{self.name}~{self._token.digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else self.name
 
@@ -193,7 +197,7 @@ class Caller(ClientRights):
         return self._token.expires_ms
 
     def copy(self) -> Caller:
-        """The same caller, for something that outlasts the request."""
+        """Return a caller with the same token, for work that outlasts the request."""
         return Caller(self.network, self.frontend, self._tokens, self._token)
 
     def has_same_token(self, other: Caller) -> bool:
@@ -233,7 +237,7 @@ class Caller(ClientRights):
             try:
                 self.network.check_roles(roles, zmesh.security.Act(act), target, who=f"token {self.name}")
             except Refused as error:
-                self._record(error, "policy")  # the node logs it with the other refusals of the policy
+                self._record(error, "policy")  # The node writes the audit entry itself.
                 raise
         if act == SUBSCRIBE:
             super().decide(act, target)
@@ -261,7 +265,7 @@ class Caller(ClientRights):
         return self._is_valid
 
     def refresh(self, known: Mapping[bytes, Token], at_ms: int) -> None:
-        """Compare the token with the token file, and notify the listeners if it has changed or ended."""
+        """Compare the token with the token file, and notify the listeners if it has changed or is now invalid."""
         token = known.get(self._token.digest)
         if token is None or at_ms >= token.expires_ms:
             self._set_token(None)
@@ -286,7 +290,7 @@ class Caller(ClientRights):
 
 
 def _missing_right(act: str, target: str | int) -> str:
-    """The option of ``zmesh token`` that would allow it."""
+    """Return the option of ``zmesh token`` that would allow an action."""
     if isinstance(target, int):
         return "--may 'ask CAPABILITY', for a capability of this agent"
     return f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
@@ -303,17 +307,17 @@ def _why_invalid(token: Token) -> str:
 class AuthorizedRequest:
     """Keeps one request authorized while it runs. It is a context manager for the request's task.
 
-    A request can last for hours, as a stream or a watch does, so one check at its start is not enough. If an act that
-    the request has checked is forbidden later, or its token becomes invalid, the task is cancelled, and the ``with``
-    block raises ``Refused``.
+    A request can last for hours, as a stream or a watch does, so one check at its start is not enough. If an action
+    that the request has checked is forbidden later, or its token becomes invalid, the task is cancelled, and the
+    ``with`` block raises ``Refused``.
     """
 
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """Without ``needs_token``, the request survives an invalid token, while its frontend holds back the results."""
+        """If ``needs_token`` is False, the request survives an invalid token. Its frontend withholds the results."""
         self.rights = rights
-        self.checks: dict[tuple[str, str | int], None] = {}  # acts and their targets
+        self.checks: dict[tuple[str, str | int], None] = {}  # the (act, target) pairs to check again
         self.refusal: Refused | None = None
         self._needs_token = needs_token
         self._may_cancel = True
@@ -357,13 +361,13 @@ class AuthorizedRequest:
         if self.refusal is not None:  # checking the token has triggered a nested recheck
             return
         self.refusal = error
-        # The running task has just checked the token itself, and is about to get the error.
+        # Do not cancel the current task: it has just checked the token itself, and is about to get the error.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
 
 
 async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
-    """Yield the items of a generator, and None between them whenever the rights may have changed. Closes it."""
+    """Yield a generator's items, and None whenever the rights may have changed. Closes the generator at the end."""
     wakeup = asyncio.Event()
     has_changed = False
 
@@ -397,7 +401,7 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
 
 
 class TokenValidator:
-    """Turns bearer tokens into callers, and notifies the callers whose tokens end.
+    """Turns bearer tokens into callers, and notifies the callers whose tokens expire or are revoked.
 
     Tokens are in a file of the gateway's machine, which ``zmesh token`` changes from another process. An active request
     checks that file itself. For callers that only wait, this class polls it.
@@ -423,13 +427,13 @@ class TokenValidator:
         return known
 
     def caller(self, text: str, frontend: Frontend, address: str = "") -> Caller:
-        """The owner of a token, which may end with a newline. Raises ``Unauthenticated``, ``KeystoreError``."""
+        """Authenticate a bearer token, ignoring outer whitespace. Raises ``Unauthenticated``, ``KeystoreError``."""
         text = text.strip()
         digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()
         return self._owner(digest if text else b"", frontend, address)
 
     def key_owner(self, public_key: bytes, address: str) -> Caller:
-        """The owner of a CURVE key in Z85. Raises ``Unauthenticated``, ``KeystoreError``."""
+        """Authenticate a Z85-encoded CURVE public key. Raises ``Unauthenticated``, ``KeystoreError``."""
         return self._owner(public_key, Frontend.ZEROMQ, address)
 
     def _owner(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
@@ -446,7 +450,7 @@ class TokenValidator:
             who = address
             what = "enter"
             rule = "the token is wrong" if digest else "there is no token"
-        with suppress(NetworkError):  # the network was left
+        with suppress(NetworkError):  # The node may have left the mesh.
             self._network.note_refusal(frontend, "token", who, what, rule)
         problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
         error = Unauthenticated(f"{problem}: {_advice(frontend)}")
@@ -470,7 +474,8 @@ class TokenValidator:
     async def _poll_tokens(self) -> None:
         try:
             known = self.known()
-        except KeystoreError:  # new requests fail too, and their error has the reason
+        except KeystoreError:
+            # Treat all tokens as invalid. New requests fail too, and their error explains why.
             known = {}
         at_ms = now_ms()
         for caller in list(self._watched):

@@ -1,4 +1,4 @@
-"""Functions that a client of the gateway serves, in any language (docs/spec/14-functions.md is what callers see)."""
+"""Functions that a client of the gateway serves, in any language. To callers, they follow docs/spec/14-functions.md."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import ClientRights
     from zmesh.messaging.outbox import ReceivedMessage
 
-MAX_CONCURRENCY: Final = 1000  # The node keeps the arguments of each running call.
+# Concurrency is limited, because the node keeps the arguments of each running call in memory.
+MAX_CONCURRENCY: Final = 1000
 OBJECT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
 )
@@ -65,7 +66,7 @@ class ExternalFunction:
         tasks: Tasks,
         on_pause: Callable[[str], None],
     ) -> None:
-        """Start serving. ``on_pause`` is called if a policy forbids that later. Raises ``NetworkError``."""
+        """Start serving. ``on_pause`` is called if a policy later forbids serving. Raises ``NetworkError``."""
         rights.decide(OFFER, name)
         self.name = name
         self._declared = declared

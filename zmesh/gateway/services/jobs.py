@@ -1,9 +1,9 @@
 """Jobs for clients. Every frontend starts, reads, answers, cancels and retries them through this module.
 
-The right to ``ask`` a function is the right to its jobs. A token has it only for the jobs that it has started, and the
-jobs of others seem not to exist. An *operator*, who has the right to ``administer``, sees the status of all jobs, and
-can use those of every function that it may ask like its own. Only an operator can raise a job's priority, or
-extend the time limit of its function.
+The right to ``ask`` (call) a function also covers the function's jobs. A token can only use the jobs that it has
+started, and other jobs appear not to exist. An *operator*, who has the right to ``administer``, sees the status of all
+jobs, and can use any job of a function that it may call. Only an operator can raise a job's priority, or exceed its
+function's time limit.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 
     from zmesh import Job, JobAttempt, JobCounts, JobOutput, JobSchedule, JobState, JobStatus, JobStep
 
-OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
+# A caller is an operator if ``rights.may(*OPERATE)`` is true.
+OPERATE: Final = ("administer", "the mesh")
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
 _VALID_ID: Final = re.compile("[^/]{1,200}")  # the owner's prefix can make an id too long
@@ -77,11 +78,14 @@ class ClientJobs:
         tags: Mapping[str, str] | None = None,
         **options: Unpack[SpawnOptions],
     ) -> ClientJob:
-        """Start a job; with ``job_id`` only once. That id is prefixed with the owner, so that tokens cannot collide."""
+        """Start a job, at most once per ``job_id``.
+
+        The id is prefixed with the owner, so that tokens cannot collide.
+        """
         self.rights.check(ASK, function)
         await self._check_options(function, options)
         if options.get("time_limit_s") is not None and not self.rights.may(*OPERATE):
-            # The worker has the last word: none may be running now, and a deploy may lower the function's limit.
+            # Let the worker enforce the cap too: no worker may be running now, and a deploy may lower the limit.
             tags = {**(tags or {}), CAPPED_TAG: "true"}
         self.rights.check_valid()
         try:
@@ -93,7 +97,8 @@ class ClientJobs:
                 tags=tags,
                 **options,
             )
-        except UnknownFunction:  # the node's own text has names that the caller may not see
+        except UnknownFunction:
+            # The node's own message names functions that the caller may not be allowed to see.
             raise unknown_function(self.rights, function) from None
         status = await job.status()
         if not self._is_visible(status):
@@ -103,7 +108,7 @@ class ClientJobs:
         return ClientJob(self, job, status)
 
     async def _check_options(self, function: str, options: SpawnOptions) -> None:
-        """Raise ``Refused`` if a caller that is no operator asks for more than a job gets by default."""
+        """Raise ``Refused`` if a caller other than an operator asks for a higher priority or a longer time limit."""
         priority = options.get("priority")
         if priority is not None and priority > MessagePriority.NORMAL:
             self._check_override(f"the priority {priority.name.lower()} is above normal")
@@ -127,14 +132,16 @@ class ClientJobs:
             self.rights.check(ASK, function)
         own_id = self._own_id(job_id)
         ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
-        if function is None and _GENERATED_ID.fullmatch(job_id):  # it is found with one read, and the other is not
+        # Try a generated id first, because finding it takes only one read.
+        if function is None and _GENERATED_ID.fullmatch(job_id):
             ids.reverse()
         visible: list[ClientJob] = []
         for each in dict.fromkeys(ids):
             job = await self._look_up(each, function)
             if job is not None and self._is_visible(job.found):
                 visible.append(job)
-                if job.found.owner == self.owner:  # it goes before a program's job with the same id
+                # The caller's own job takes precedence over another job with the same id.
+                if job.found.owner == self.owner:
                     break
         if not visible:
             raise self._unknown(job_id, function)
@@ -147,7 +154,8 @@ class ClientJobs:
             job = await jobs.find(job_id) if function is None else jobs.get(function, job_id)
             return ClientJob(self, job, await job.status())
         except UnknownJob:
-            if not self.owner:  # nothing is hidden from this machine's user, and the node knows more
+            # Nothing is hidden from this machine's user, so keep the node's more detailed error.
+            if not self.owner:
                 raise
         except NotJoined:
             raise
@@ -166,7 +174,7 @@ class ClientJobs:
         before: str = "",
         **filters: Unpack[ClientFilters],
     ) -> Sequence[JobStatus]:
-        """The caller's jobs, or all for an operator, newest first. The ``cursor`` of the last continues the list."""
+        """List the caller's jobs, or all for an operator, newest first. ``before`` is the last job's ``cursor``."""
         read_page = partial(self.rights.network.jobs.list, function, id_prefix=id_prefix, limit=limit, **filters)
         if self._is_operator():
             self.rights.check(*OPERATE)
@@ -184,26 +192,27 @@ class ClientJobs:
         return found[:limit]
 
     async def counts(self) -> Sequence[JobCounts]:
-        """The numbers of all jobs, which are for operators."""
+        """Return the job counts of all functions. Only operators may read them."""
         self.rights.check(*OPERATE)
         return await self.rights.network.jobs.counts()
 
     async def schedules(self) -> Sequence[JobSchedule]:
-        """The schedules are for operators, since their jobs belong to no token."""
+        """Return the cron schedules. Only operators may read them, because their jobs belong to no token."""
         self.rights.check(*OPERATE)
         return await self.rights.network.jobs.schedules()
 
     async def change_all(
         self, action: BulkAction, function: str | None, *, dry_run: bool, **filters: Unpack[ClientFilters]
     ) -> dict[str, int]:
-        """Retry or cancel the matching jobs that the caller may use. Returns their numbers by function."""
+        """Retry or cancel the matching jobs that the caller may use. Returns the count per function."""
         jobs = self.rights.network.jobs
         owner = None if self._is_operator() else self.owner
         if owner is None:
             self.rights.check(*OPERATE)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
         if function is None:
-            await change(dry_run=True)  # checks the caller's own filters, to which the loop adds a function
+            # Validate the filters as the caller gave them, before the loop below adds a function.
+            await change(dry_run=True)
             functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
         else:
             functions = [function]
@@ -215,7 +224,7 @@ class ClientJobs:
         return {name: count for name, count in counts.items() if count}
 
     def check(self, status: JobStatus, *, is_use: bool = False) -> None:
-        """Check the right to see a job's status. With ``is_use``: to change it, or read its arguments or result."""
+        """Check the right to see a job's status or, with ``is_use``, to change the job or read its data."""
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
@@ -236,13 +245,13 @@ class ClientJobs:
         return status.owner == self.owner or self._is_operator()
 
     def _is_own_id(self, job_id: str) -> bool:
-        return not self.owner or job_id.startswith(f"{self.owner}:")  # no owner has a colon in it
+        return not self.owner or job_id.startswith(f"{self.owner}:")  # An owner's name never has a colon.
 
     def _own_id(self, job_id: str) -> str:
         return job_id if self._is_own_id(job_id) else f"{self.owner}:{job_id}"
 
     def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
-        """The error for a job that does not exist. Somebody else's job gets the same one."""
+        """Return the error for a job that does not exist, or that belongs to somebody else."""
         of = "" if function is None else f" of {function!r:.200}"
         who = (
             "there is no job" if self._is_operator() or not self.owner else f"the token {self.rights.name!r} has no job"
@@ -259,7 +268,7 @@ class ClientJob:
         self.function = job.function
         self.id = job.id
         self.is_new = job.is_new
-        self.found = found  # its status when it was found or started
+        self.found = found  # the job's status when it was found or started
 
     async def status(self) -> JobStatus:
         status = await self._job.status()
@@ -281,7 +290,10 @@ class ClientJob:
                 yield item
 
     async def steps(self) -> Sequence[JobStep]:
-        """A step can return a credential, or the result of any function. So a restricted owner gets no results."""
+        """Return the job's steps, without their results if the caller's token is restricted.
+
+        A step can return a credential, or the result of a function that the caller may not call.
+        """
         steps = await self._job.steps()
         self._jobs.check(self.found)
         rights = self._jobs.rights
@@ -290,9 +302,9 @@ class ClientJob:
         return [replace(step, result="") for step in steps]
 
     async def attempts(self) -> Sequence[JobAttempt]:
-        """Tracebacks and logs may reveal the arguments, so they need the same right.
+        """Return the job's attempts. This needs the right to read the arguments, which tracebacks and logs may reveal.
 
-        They are cut where they would show the code of a function that the caller may not ask.
+        Tracebacks and logs are redacted where they would show the code of a function that the caller may not call.
         """
         attempts = await self._checked_for_use().attempts()
         self._checked_for_use()
@@ -307,17 +319,17 @@ class ClientJob:
         return shown
 
     async def arguments_json(self) -> bytes | None:
-        """None once the job is done."""
+        """Return the job's arguments as JSON, or None once the job is done."""
         return await self._checked_for_use().arguments_json()
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
-        """Wait for the result. Raises what has ended the job otherwise."""
+        """Wait for the result, and return it as JSON. Raises if the job has failed or was cancelled."""
         result = await self._checked_for_use().result_json(timeout_s)
         self._checked_for_use()
         return result
 
     async def children(self) -> Sequence[JobStatus]:
-        """Only an operator sees the children of functions that the caller may not ask."""
+        """Return the job's children. Except for operators, this omits functions that the caller may not call."""
         children = await self._job.children()
         self._jobs.check(self.found)
         return [child for child in children if self._jobs.may_see_function(child.function)]
@@ -326,7 +338,7 @@ class ClientJob:
         await self._checked_for_use().answer_json(data, question_id=question_id, early=early)
 
     async def cancel(self, *, children: bool = False) -> bool:
-        """Returns whether the job was still open. ``children`` needs the right to ask each of their functions."""
+        """Cancel the job, and return whether it was unfinished. Cancelling children needs the right to call them."""
         if children and self.found.state != "done":  # the children of a job that is done are not cancelled
             await self._check_descendants()
         return await self._checked_for_use().cancel(children=children)
@@ -336,7 +348,7 @@ class ClientJob:
         parents = [self._checked_for_use()]
         seen = {(self.function, self.id)}
         while parents:
-            with contextlib.suppress(UnknownJob):  # it has just been removed
+            with contextlib.suppress(UnknownJob):  # The job may have just been deleted.
                 for child in await parents.pop().children():
                     if not child.has_ended:
                         rights.check(ASK, child.function)
@@ -348,7 +360,7 @@ class ClientJob:
         await self._checked_for_use().retry()
 
     async def unblock(self) -> None:
-        """This may repeat an effect, so it is for operators, even if the caller has started the job."""
+        """Unblock the job. This may repeat a side effect, so even the job's owner must be an operator."""
         job = self._checked_for_use()
         self._jobs.rights.check(*OPERATE)
         await job.unblock()

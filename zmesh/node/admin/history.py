@@ -1,7 +1,7 @@
-"""The last hour of each function: every node reports its records, and a node with a gateway collects them.
+"""Each function's statistics for the last hour. Every node reports its own, and a node with a gateway collects them.
 
 The collector long-polls. A node holds the request until it has something new, so an idle mesh has no traffic and no
-timers for this. Because the sums are at the collector, they survive the crash or the redeployment of a worker.
+timers for this. Because the collector keeps the totals, they survive the crash or the redeployment of a worker.
 """
 
 from __future__ import annotations
@@ -25,25 +25,29 @@ from zmesh.messaging.protocol.frames import SUPPORTS_HISTORY, ActivityReport, As
 from zmesh.node.admin.activity import REPORT_BYTES
 from zmesh.registry.registry import Registry
 
-POLL_INTERVAL_S: Final = 5.0  # between two reports of a busy node: at most so much is lost when it ends
-FIRST_REPORT_S: Final = 1.0  # how long a reader waits for nodes that have only just been asked
-MAX_DEPARTED: Final = 256  # nodes whose cursors are kept, in case they were only cut off
+# A busy node reports at this interval, so at most this much of its history is lost when it exits.
+POLL_INTERVAL_S: Final = 5.0
+# A reader waits this long for the first report of each node.
+FIRST_REPORT_S: Final = 1.0
+# The cursors of this many departed nodes are kept, in case the nodes were only cut off.
+MAX_DEPARTED: Final = 256
 
 
 class HistoryReporter:
-    """Answers collectors with this node's records. Any member gets them, as it gets the node's other counters."""
+    """Sends this node's records to collectors. Like the node's other counters, they are readable by any member."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
         self._recorder = plane.runtime.history
-        self._epoch = plane.runtime.incarnation  # the records outlive later incarnations of this process
-        self._held: dict[str, tuple[Outbox, AskHistory]] = {}  # by collector
+        # The epoch is the process's first incarnation, because the records survive a change of incarnation.
+        self._epoch = plane.runtime.incarnation
+        self._held: dict[str, tuple[Outbox, AskHistory]] = {}  # each collector's pending long poll
         self._changed = asyncio.Event()
         self._recorder.on_change.append(self._on_change)
         plane.dispatcher.register_control(AskHistory, self._handle_request)
 
     async def local_report(self, request: AskHistory) -> HistoryReport:
-        """The long poll of this node's own collector."""
+        """Answer a long poll from this node's own collector."""
         while (report := self._report(request)) is None:
             self._changed.clear()
             await self._changed.wait()
@@ -66,7 +70,7 @@ class HistoryReporter:
         self._held.clear()
 
     def _report(self, request: AskHistory) -> HistoryReport | None:
-        """None if the collector is up to date."""
+        """Return the records that have changed since the request's cursor, or None if the collector is up to date."""
         is_known = request.epoch == self._epoch
         changes = self._recorder.changes(request.after if is_known else 0)
         if is_known and not changes:
@@ -88,9 +92,10 @@ class _HistoryCursor:
     """How far the collector has read the records of one node."""
 
     def __init__(self) -> None:
-        self.epoch = 0  # until the node has reported
+        self.epoch = 0  # 0 until the node's first report
         self.revision = 0
-        self.latest: dict[SeriesKey, MinuteRecord] = {}  # only these records can still change
+        # This has the latest record of each series. Earlier records can no longer change.
+        self.latest: dict[SeriesKey, MinuteRecord] = {}
 
 
 class HistoryCollector:
@@ -103,10 +108,11 @@ class HistoryCollector:
         self._reporter = HistoryReporter(plane)
         self._totals = HistoryTotals()
         self._cursors: dict[str, _HistoryCursor] = {}
-        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # with the node's incarnation
-        self._first_reports: dict[str, asyncio.Future[None]] = {}  # that no reader has waited for yet
+        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # node id -> (incarnation, polling task)
+        # The next reader waits for these nodes to report for the first time.
+        self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._is_started = False
-        self._has_functions = False  # a mesh without functions is never asked
+        self._has_functions = False  # Polling starts once the mesh has a function.
 
     async def read(self, name: str | None) -> list[FunctionHistory]:
         """See ``AgentNetwork.function_history``."""
@@ -151,7 +157,7 @@ class HistoryCollector:
                 self._follow_all()
 
     def _follow_all(self) -> None:
-        """Nodes that serve no function are included, because calls wait for a concurrency slot at their caller."""
+        """Start polling all nodes, even if they serve no function, because calls also queue at their caller."""
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():
@@ -204,7 +210,7 @@ class HistoryCollector:
         return SUPPORTS_HISTORY in activity.numbers
 
     async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
-        """Raises ``NetworkError`` when the session with the node ends."""
+        """Poll a node for reports. Raises ``NetworkError`` when the session with the node ends."""
         while True:
             request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision)
             if node_id == self._runtime.node_id:

@@ -23,10 +23,10 @@ from zmesh.security.propagation import Unreached
 
 # A node reports at most this many entries, so that a report does not block its event loop.
 MAX_ENTRIES: Final = 2000
-# Even with the longest names, a part fits into one control message.
+# A report is sent in parts of this many entries, which fit into one control message even with the longest names.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# A member of a queue group holds no credit of the topic, so only its mailbox shows that it is slow.
+# A member of a queue group uses none of the topic's credit, so it counts as slow when its mailbox is this long.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber

@@ -14,12 +14,12 @@ it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every
 - ``admission``: which keys may connect, and reports of clients that may not
 - ``handshake``: both sides of the handshake, and the enrolment of a new machine
 - ``membership``: drives the membership protocol
-- ``member_events``: turns its changes into notices for the event loop
+- ``member_events``: turns membership changes into notices for the event loop
 - ``rulings``: stores and applies revocations, roles and the policy
 - ``connections``: the poll loop, routes, outgoing connections and port probes
 - ``one_way``: reports peers that reach this node, but cannot be dialled
 - ``nat_traversal``: finds out whether this node can be dialled, and gets it relays if not
 - ``path_repair``: tells members that this node cannot dial them, and reports those to which it has no path
-- ``dial_back``: answers peers that ask the same about themselves
+- ``dial_back``: answers peers that ask whether they can be dialled
 - ``dial_probes``: checks whether a node answers at all its ports
 """

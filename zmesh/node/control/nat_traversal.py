@@ -1,6 +1,6 @@
 """Finds out whether peers can dial this node, and carries out the decisions of ``RelaySelector``.
 
-For the control thread. docs/design/21-relays.md explains it, and ``dial_back.py`` has the peers' side.
+This runs on the control thread. See docs/design/21-relays.md, and ``dial_back.py`` for the peers' side.
 """
 
 from __future__ import annotations
@@ -39,28 +39,35 @@ from zmesh.transport.relay.thread import RelayThread, TunnelState
 
 # How long a peer may stay silent after a handshake before this node suspects that the peer cannot dial it.
 SILENT_S: Final = 0.5
-BEHIND_NAT_S: Final = 0.1  # replaces SILENT_S if the peer saw a source address that is not this node's, as after a NAT
-QUESTION_S: Final = 10.0  # timeout for the answer to a dial-back or relay request, which may include a handshake
-UNCONNECTED_S: Final = 2.0  # timeout for connecting to the peer that gets such a request
-NO_ROUTE_S: Final = 0.1  # polling interval while there is no route to that peer yet
-SPREAD_S: Final = 0.02  # jitter per member of a large mesh, in which all members check a new relay
-MOVED_S: Final = 30.0  # for this long after the machine's addresses change, a NAT is assumed to be a new one
+# This replaces ``SILENT_S`` if the peer saw a source address that this node does not have, which suggests a NAT.
+BEHIND_NAT_S: Final = 0.1
+# A dial-back or relay request has these timeouts for its answer, which may include a handshake, and for connecting.
+QUESTION_S: Final = 10.0
+UNCONNECTED_S: Final = 2.0
+# While there is no route to the peer, the request is retried at this interval.
+NO_ROUTE_S: Final = 0.1
+# In a large mesh, all members check a new relay. Their checks are spread out by this much jitter per member.
+SPREAD_S: Final = 0.02
+# For this long after the machine's addresses change, a NAT that the node detects is assumed to be new.
+MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
-MAX_REPORTS: Final = 16  # under way at the same time; one that is dropped is repeated by its caller
+# At most this many path reports are in flight. Further reports are dropped, and their origin sends them again.
+MAX_REPORTS: Final = 16
 
 
 class _Question(Struct):
     contact: Contact
     kind: RelayQuestion
     since: float
-    done: Callable[[Welcome | None, bool], None]  # the answer, and whether it came directly
-    dial: int = 0  # 0: there is no route yet
+    # The callback gets the answer or None, and whether the request was sent without a relay.
+    done: Callable[[Welcome | None, bool], None]
+    dial: int = 0  # the connection's number, or 0 until there is a route
     is_direct: bool = False
     report: PathReport | None = None
 
 
 def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
-    """Why there is no tunnel to a relay. ``first_port`` is that of its node; None if that is not connected either."""
+    """Explain why a relay has no tunnel. ``first_port`` is the relay node's, or None if that node is unreachable."""
     if first_port is None:
         return (
             f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
@@ -103,18 +110,21 @@ class NatTraversal:
         self._questions: list[_Question] = []
         # Peers that should soon send something, by name: when to check, the start of the wait (ms), and the contact.
         self._watched: dict[str, tuple[float, int, Contact]] = {}
-        self._unheard: dict[str, tuple[int, Contact]] = {}  # watched peers that stayed silent, and are not members yet
-        # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
-        self._preferred_relay = ""  # the peer that is then asked to relay
-        self._moved_until = 0.0  # until then, a node that has moved behind a NAT skips that wait too
-        self._known_relays: set[str] = set()  # other members' relays that have been checked, or are scheduled
+        # These watched peers have stayed silent, and are not members yet.
+        self._unheard: dict[str, tuple[int, Contact]] = {}
+        # A node that joins from behind a NAT, and announces no other address, need not wait for a dial-back to fail. It
+        # asks ``_preferred_relay`` to relay. Until ``_moved_until``, a node that has moved skips the wait too.
+        self._preferred_relay = ""
+        self._moved_until = 0.0
+        # A check of each of these relays of other members is done or scheduled.
+        self._known_relays: set[str] = set()
 
     def awaited(self) -> set[str]:
-        """The relays whose first tunnel may be up in a moment. Safe on any thread."""
+        """Return the relays to which a first tunnel is being opened. This method is thread-safe."""
         return self._selector.awaited(self._clock())
 
     def welcomed(self, welcome: Welcome) -> None:
-        """Handle a node that has answered a handshake. It should be heard soon, unless it has nothing to say."""
+        """Handle a peer's answer to a handshake, and start waiting for the peer to dial back."""
         contact = welcome.contact
         own = self._membership.record
         view = self._membership.view
@@ -122,7 +132,7 @@ class NatTraversal:
             return
         is_member = contact.node_id in view.members
         if is_member and contact.node_id not in view.neighbours(own.node_id):
-            return  # it sends this node no heartbeats, so its silence means nothing
+            return  # Only neighbours send heartbeats, so this peer's silence means nothing.
         is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
         wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
         if is_member:
@@ -137,7 +147,7 @@ class NatTraversal:
         if not (is_joining or self._clock() < self._moved_until):
             return
         if not set(self._membership.record.hosts) <= set(usable_addresses()):
-            return  # it advertises an address, which may be mapped to it
+            return  # This node advertises another address, which the NAT may forward.
         if is_joining:
             self._preferred_relay = contact.node_id
         elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
@@ -145,7 +155,7 @@ class NatTraversal:
             self._do(self._selector.follow(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Handle the record of a member. Its relays may be unable to dial this node too."""
+        """Handle a member's record. Check whether the member's relays can dial this node, or use them as well."""
         view = self._membership.view
         own = self._membership.record
         for via in record.via:
@@ -158,7 +168,8 @@ class NatTraversal:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._selector.follow(self._clock(), relay.contact))
-            elif not view.is_small_mesh and via.relay not in self._known_relays:  # it may not be a neighbour
+            elif not view.is_small_mesh and via.relay not in self._known_relays:
+                # In a large mesh, the relay may not be a neighbour, so heartbeats would not test its path.
                 self._known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
@@ -184,7 +195,7 @@ class NatTraversal:
         self._do(effects)
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
-        """Ask a member to dial this node now. ``done`` gets None if it does not answer, or cannot by its version."""
+        """Ask a member to dial this node now. ``done`` gets None if the member is silent, or its version is too old."""
         if (member := self._membership.view.members.get(node_id)) is None:
             done(None)
         else:
@@ -198,7 +209,7 @@ class NatTraversal:
             self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 
     def report_received(self, report: PathReport) -> None:
-        """Take a relay for a peer that cannot dial this node."""
+        """Handle a peer's report that it cannot dial this node, by choosing a relay."""
         self._do(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
@@ -235,7 +246,7 @@ class NatTraversal:
                 self._end(question, None)
 
     def reconcile(self, now: float) -> bool:
-        """Ask neighbours that can be dialled, and are silent. Returns whether this is needed again in a second."""
+        """Ask reachable but silent neighbours to dial back. Returns whether to call this again in a second."""
         machine = self._membership.machine
         own = self._membership.record
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
@@ -277,7 +288,7 @@ class NatTraversal:
     ) -> None:
         question = _Question(contact, kind, self._clock(), done, report=report)
         self._questions.append(question)
-        if self._links.connected_route(contact.node_id) is None:  # it may answer at another address by now
+        if self._links.connected_route(contact.node_id) is None:  # The peer's address may have changed.
             self._handshakes.introduce(contact)
         self._send(question)
 
@@ -332,7 +343,8 @@ class NatTraversal:
                     self._announce(via)
                     if via:
                         self._membership.propose_through(via[-1].relay)
-                    for _, stranger in list(self._unheard.values()):  # no view brings them the new contact
+                    # Peers that are not members get no membership updates, so send them the new contact directly.
+                    for _, stranger in list(self._unheard.values()):
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():
                     self._report(effect)
@@ -346,7 +358,7 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # In a burst of joins, a node is silent for other reasons, and an earlier version cannot say which.
+            # During a burst of joins, a peer can be silent for other reasons, which an earlier version cannot report.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

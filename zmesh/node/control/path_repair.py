@@ -1,6 +1,6 @@
 """Carries out the decisions of ``PathSearch``, and reports the members to which this node has no path.
 
-For the control thread. docs/design/21-relays.md explains it.
+This runs on the control thread. See docs/design/21-relays.md.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ from zmesh.registry.protocol.path_search import (
     Symptom,
 )
 
-COMPLAINT_S: Final = 30.0  # for which a peer's report of a lasting failure counts; it sends one in each round
-HEARD_MS: Final = 5000  # a peer that was heard within this time can dial this node
+# A peer's report of a lasting failure expires after this time. The peer repeats it in each round of its search.
+COMPLAINT_S: Final = 30.0
+# A peer that was heard within this time is assumed to be able to dial this node.
+HEARD_MS: Final = 5000
 
 
 class _Complaint(Struct, frozen=True):
@@ -49,8 +51,8 @@ class PathRepair:
     """Makes sure that this node has a path to the members that it needs, and implements ``Connectivity``.
 
     ``NatTraversal`` gets a node its relays, but only notices the peers that this node can dial. This class covers the
-    pairs of which neither can dial the other. It has three roles: as the caller it sends ``PathReport``, as the
-    intermediary it forwards them, and as the target it passes them to ``NatTraversal``.
+    pairs of nodes in which neither can dial the other. It has three roles: as the caller it sends ``PathReport``, as
+    the intermediary it forwards them, and as the target it passes them to ``NatTraversal``.
     """
 
     def __init__(
@@ -71,7 +73,8 @@ class PathRepair:
         self._timeout_scale = context.settings.timeout_scale
         self._search = PathSearch(self, self._timeout_scale)
         self._complaints: dict[str, _Complaint] = {}
-        self._known_relays: set[tuple[str, int]] | None = None  # with incarnations, while a member is unreachable
+        # While a member is unreachable, this has the (node id, incarnation) of each relay, to detect new relays.
+        self._known_relays: set[tuple[str, int]] | None = None
 
     # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
 
@@ -88,7 +91,7 @@ class PathRepair:
         return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """The other servers, connected ones first. Those behind relays count only if no direct connection works."""
+        """Return the nodes that could forward a report, the best first. Nodes behind relays are a last resort."""
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
@@ -139,7 +142,7 @@ class PathRepair:
             self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Try a member's new relays at once. In a wide mesh, a route is otherwise found only for the next message."""
+        """Try a member's new relays at once. In a large mesh, a route is otherwise found only for the next message."""
         if self._search.is_failing(record.node_id):
             self._membership.find(record.node_id)
 
@@ -171,7 +174,7 @@ class PathRepair:
         node_id = contact.node_id
         route = self._links.route_of(node_id)
         if result.address is not None and (route is None or route.host != result.address[0]):
-            self._membership.find_again(node_id)  # only another of its addresses may work
+            self._membership.find_again(node_id)  # The current route's address may no longer work.
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
         self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
 
@@ -214,7 +217,8 @@ class PathRepair:
         if caller == own or not report.answer.failure:
             return
         self._nat_traversal.report_received(report)
-        if caller not in self._links.relayed:  # replies need a path too
+        # Check the path in the other direction too, because replies need it.
+        if caller not in self._links.relayed:
             self.suspect(caller, Symptom.REPORTED)
         if report.is_lasting and (caller in self._complaints or len(self._complaints) < MAX_SEARCHES):
             self._complaints[caller] = _Complaint(report.answer.failure, now_ms())
@@ -230,7 +234,8 @@ class PathRepair:
         reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
         for contact, failure in self._search.unreachable():
             reasons[contact.node_id] = self._explain(contact, failure)
-        for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():  # these say more
+        # Do not report ``NO_PATH`` for a node that already has a more specific incident.
+        for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():
             for node_id in self._incidents.sources(kind):
                 reasons.pop(node_id, None)
         for node_id in self._incidents.sources(IncidentKind.NO_PATH):
@@ -240,7 +245,7 @@ class PathRepair:
             self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason)
 
     def _try_new_relays(self) -> None:
-        """``NO_PATH`` advises to start a relay, which should then be used at once."""
+        """Retry unreachable members as soon as a new relay appears, since ``NO_PATH`` tells the user to start one."""
         if not self._search.unreachable():
             self._known_relays = None
             return
@@ -251,7 +256,7 @@ class PathRepair:
         self._known_relays = relays
 
     def _complaining(self) -> list[tuple[str, str]]:
-        """The members that have reported a lasting failure, and have not been heard since; each with its failure."""
+        """Return (node id, failure) for each member that has reported a lasting failure, and was not heard since."""
         for node_id, complaint in list(self._complaints.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) > complaint.at_ms
             is_old = now_ms() - complaint.at_ms > 1000 * COMPLAINT_S * self._timeout_scale

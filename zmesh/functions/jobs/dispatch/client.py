@@ -16,19 +16,23 @@ class DispatchClient:
     """Asks for as many jobs as the worker has free slots, and detects lost messages.
 
     A demand reserves no slot, so calls can use the slots of an idle worker, which then returns the offers that it
-    cannot take. A demand has the worker's whole state, so the next one repairs its loss. The dispatcher's messages are
-    numbered, and a gap starts a new session.
+    cannot take. A demand carries the worker's whole state, so the next demand makes up for a lost one. The dispatcher's
+    messages are numbered, and a gap starts a new session.
     """
 
     def __init__(
         self, name: str, context: WorkerContext, channel: DispatchChannel, may_claim: Callable[[], bool]
     ) -> None:
-        self.deferred: dict[str, None] = {}  # See ``Demand``, and call ``ask_soon`` after a change.
-        self.dropped: dict[str, int] = {}  # likewise, with the revision of each job's offer or claim
-        self.latest = Supply()  # of this session
-        self.known_revision = 0  # of a change in the queue; a dispatcher that never gets there has lost the store
-        self.asked = asyncio.Event()  # set while a reply is missing
-        self.replied = asyncio.Event()  # set otherwise
+        # ``Demand`` explains these two sets of job ids. Call ``ask_soon`` after changing either. ``dropped`` maps each
+        # job to the revision of its offer or claim.
+        self.deferred: dict[str, None] = {}
+        self.dropped: dict[str, int] = {}
+        self.latest = Supply()  # the dispatcher's latest message in this session
+        # The queue has changed at this revision. A dispatcher that never reaches it is cut off from the store.
+        self.known_revision = 0
+        # ``asked`` is set while the worker waits for a reply, and ``replied`` once the reply has arrived.
+        self.asked = asyncio.Event()
+        self.replied = asyncio.Event()
         self.replied_at = 0.0
         self._name = name
         self._function = context.store.function
@@ -39,15 +43,15 @@ class DispatchClient:
         self._dispatcher = ""
         self._session = 0
         self._demands = 0
-        self._received = 0  # offers, in this session
+        self._offer_count = 0  # the offers received in this session
         self._limit = 0
         self._returned: dict[str, str] = {}
         self._reserved_slots = 0
-        self._is_due = False  # a demand is about to be sent
+        self._is_ask_scheduled = False
         self._needs_credit = asyncio.Event()
 
     def connect(self, dispatcher: str) -> None:
-        """Change to another dispatcher, or with "" to none."""
+        """Switch to another dispatcher, or disconnect if the name is empty."""
         if dispatcher != self._dispatcher:
             if self._dispatcher:
                 self._channel.send(self._function, self._name, self._dispatcher, Demand(0))
@@ -57,20 +61,20 @@ class DispatchClient:
     def _start_session(self) -> None:
         self.latest = Supply()
         self._session += 1
-        self._received = 0
+        self._offer_count = 0
         self.ask_soon()
 
     def ask_soon(self) -> None:
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_ask_scheduled:
+            self._is_ask_scheduled = True
             self._loop.call_soon(self.ask)
 
     def ask(self) -> None:
-        self._is_due = False
+        self._is_ask_scheduled = False
         if not self._dispatcher:
             return
         self._demands += 1
-        self._limit = self._received + (self._slots.free + self._reserved_slots if self._may_claim() else 0)
+        self._limit = self._offer_count + (self._slots.free + self._reserved_slots if self._may_claim() else 0)
         jobs = self._returned, tuple(self.deferred), tuple(self.dropped)
         self._returned = {}
         self.replied.clear()
@@ -79,7 +83,7 @@ class DispatchClient:
         self._channel.send(self._function, self._name, self._dispatcher, demand)
 
     def accept(self, sender: str, supply: Supply) -> bool:
-        """Returns whether the message is the next one of the session."""
+        """Apply a message from the dispatcher. Returns False if it is not the next message of this session."""
         if sender != self._dispatcher or supply.session != self._session:
             return False
         if supply.number != self.latest.number + 1:
@@ -91,13 +95,13 @@ class DispatchClient:
             self.replied.set()
             self.replied_at = self._loop.time()
         self.latest = supply
-        self._received += len(supply.offers)
+        self._offer_count += len(supply.offers)
         if supply.demand == self._demands:
             self._limit = supply.limit
         return True
 
     def take_slot(self) -> bool:
-        """Take a slot for an offer, if there is one."""
+        """Take a concurrency slot for an offered job. Returns False if no slot is free."""
         if not self._reserved_slots:
             return self._slots.try_take()
         self._reserved_slots -= 1
@@ -113,7 +117,8 @@ class DispatchClient:
             self._needs_credit.set()
 
     def _lacks_credit(self) -> bool:
-        return 2 * (self._limit - self._received) <= self._slots.free and bool(self._dispatcher) and self._may_claim()
+        credit = self._limit - self._offer_count
+        return 2 * credit <= self._slots.free and bool(self._dispatcher) and self._may_claim()
 
     async def run(self) -> NoReturn:
         """Wait in line for a slot, and keep it until the dispatcher replies, so that calls cannot starve jobs."""

@@ -8,12 +8,14 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Final
 
-MAX_TIMER_S: Final = 60.0  # timers do not follow the wall clock when that is set, or when the machine is suspended
-DUE_BATCH: Final = 5000  # jobs that are released without yielding to the event loop
+# Timers are capped, because they do not notice when the wall clock is set or the machine is suspended.
+MAX_TIMER_S: Final = 60.0
+# At most this many due jobs are released without yielding to the event loop.
+DUE_BATCH: Final = 5000
 
 
 def timer_s(remaining_ms: int) -> float:
-    """How long to sleep before the wall clock is compared with a time again."""
+    """Return how long to sleep before checking a wall-clock deadline again."""
     return min(max(remaining_ms, 0) / 1000 + 0.001, MAX_TIMER_S)
 
 
@@ -23,8 +25,9 @@ class DelayQueue:
     def __init__(self, wall_ms: Callable[[], int], on_due: Callable[[str], object]) -> None:
         self._wall_ms = wall_ms
         self._on_due = on_due
-        self._entries: dict[str, tuple[int, int, str]] = {}  # by id
-        self._heap: list[tuple[int, int, str]] = []  # the same entries, and some that were discarded
+        # Each entry is (due_ms, revision, job_id). Discarded entries are removed from the heap lazily.
+        self._entries: dict[str, tuple[int, int, str]] = {}
+        self._heap: list[tuple[int, int, str]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:

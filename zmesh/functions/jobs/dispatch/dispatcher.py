@@ -24,7 +24,8 @@ OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
 # The queue does not count as idle for this long after a change.
 ACTIVE_S: Final = 0.5
-# While this many workers have yet to claim what they were offered, further offers are buffered, at most for this time.
+# While this many workers have yet to claim what they were offered, further offers are buffered, for at most
+# ``MAX_BUFFER_S``.
 MAX_CLAIMING_WORKERS: Final = 8
 MAX_BUFFER_S: Final = 0.25
 
@@ -35,11 +36,11 @@ class _Session:
     def __init__(self, worker: str, number: int) -> None:
         self.worker = worker
         self.demand = Demand(number)
-        # Offers and news collect in this message until it is sent.
+        # Offers and job updates accumulate in this message until it is sent.
         self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        # No worker with a free slot could run these jobs, but this worker can when it has one.
+        # No worker with a free slot could run these jobs. This worker can, as soon as it has a slot.
         self.skipped = deque[str]()
 
 
@@ -115,7 +116,7 @@ class JobDispatcher:
         self._notify_all()
 
     def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
-        """Workers come first, and jobs last: whether a job is free depends on all other keys."""
+        """Sort workers first and jobs last, because whether a job is free depends on all other keys."""
         return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
 
     def _apply_changes(self, changes: Sequence[KeyValue]) -> None:

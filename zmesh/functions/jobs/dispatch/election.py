@@ -20,16 +20,24 @@ from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Txn
 from zmesh.state.strong.store import ChangesGone
 
-REPLY_S: Final = 1.5  # until a dispatcher counts as stalled
-MAX_REPLY_S: Final = 3.0  # with a long ``least_wait_s``; a needless change only costs a read of the queue
-REPLY_TRIES: Final = 6  # That time is waited in parts, so that a stall of the waiting worker counts only as one.
-SLOW_TRIES: Final = 12  # A dispatcher that misses so many tries within twice their time stalls too often.
+# A dispatcher that does not reply within this time counts as stalled. The setting ``least_wait_s`` can raise the time,
+# but only up to the maximum, because a needless failover costs no more than a read of the queue.
+REPLY_S: Final = 1.5
+MAX_REPLY_S: Final = 3.0
+# The wait for a reply is split into this many tries, so that a stall of the waiting worker costs only one try.
+REPLY_TRIES: Final = 6
+# A dispatcher that stalls half of the time is also replaced, once it has missed this many tries.
+SLOW_TRIES: Final = 12
 # The newest worker has rank 1. It probes most often and takes over first, since a rolling deploy stops it last.
 MAX_RANK: Final = 5
-PROBE_S: Final = 1.0  # times the rank
-CAMPAIGN_S: Final = 0.1  # between ranks, and between attempts
-ALONE_S: Final = 60.0  # for how long a former dispatcher serves itself before it tries the elected one again
-STANDBY_S: Final = 120.0  # for how long a former dispatcher keeps an unused copy of the queue
+# A worker's probe interval is this time multiplied by its rank.
+PROBE_S: Final = 1.0
+# Each rank campaigns this much later than the rank before it. This is also the delay between attempts.
+CAMPAIGN_S: Final = 0.1
+# A former dispatcher dispatches for itself for this long, before it tries the elected dispatcher again.
+ALONE_S: Final = 60.0
+# A former dispatcher keeps its unused copy of the queue for this long.
+STANDBY_S: Final = 120.0
 
 
 class DispatcherElection:
@@ -50,9 +58,9 @@ class DispatcherElection:
         client: DispatchClient,
         new_dispatcher: Callable[[], JobDispatcher],
     ) -> None:
-        """``workers`` has the registrations, by name."""
+        """``workers`` maps each worker's name to its registration in the store."""
         self.key = context.store.keys.dispatcher + context.settings.fingerprint
-        self.dispatcher: JobDispatcher | None = None  # this worker's own
+        self.dispatcher: JobDispatcher | None = None  # the dispatcher that this worker runs, if any
         self._name = name
         self._strong = context.store.strong
         self._queue_prefix = context.store.keys.live
@@ -61,12 +69,12 @@ class DispatcherElection:
         self._new_dispatcher = new_dispatcher
         self._reply_s = min(context.store.runtime.with_min_wait(REPLY_S), MAX_REPLY_S)
         self._elected = ""
-        self._revision = 0  # of the key's latest change
+        self._key_revision = 0
         self._changed = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
-        if entry.mod_revision > self._revision:
-            self._revision = entry.mod_revision
+        if entry.mod_revision > self._key_revision:
+            self._key_revision = entry.mod_revision
             self._elected = entry.value.decode(errors="replace") if entry.version else ""
             self._changed.set()
 
@@ -74,7 +82,7 @@ class DispatcherElection:
         self._changed.set()
 
     async def run(self) -> NoReturn:
-        """Raises the store's errors."""
+        """Take part in the election until cancelled. Raises the store's errors."""
         while True:
             while self._elected != self._name:
                 self._changed.clear()
@@ -84,7 +92,7 @@ class DispatcherElection:
             self.dispatcher = None
 
     async def _use_own_dispatcher(self) -> None:
-        """Returns when another dispatcher has worked for ``STANDBY_S``."""
+        """Dispatch or stand by, until another worker's dispatcher has been responsive for ``STANDBY_S``."""
         while True:
             self._changed.clear()
             if self._elected == self._name:
@@ -120,7 +128,7 @@ class DispatcherElection:
         if self._name not in self._workers:
             await self._changed.wait()
             return
-        is_unchanged = unchanged(self.key, self._revision if self._elected else 0)
+        is_unchanged = unchanged(self.key, self._key_revision if self._elected else 0)
         write = Put(self.key, self._name.encode(), self._workers[self._name].lease)
         with suppress(MinorityPartition, LeaseGone):
             txn = Txn((is_unchanged,), (write, Get(self.key)), (Get(self.key),))
@@ -131,7 +139,7 @@ class DispatcherElection:
     # -- detecting a stall ---------------------------------------------------------------------------------------------
 
     async def _use_elected(self) -> None:
-        """Returns when the dispatcher does not reply, although the store does."""
+        """Use the elected dispatcher, and return when it stops replying although the store is reachable."""
         self._client.connect(self._elected)
         await race(self._probe_loop(), self._wait_for_silence())
 
@@ -175,7 +183,8 @@ class DispatcherElection:
     async def _wait_while_idle(self) -> None:
         try:
             await self._wait_for_change(self._client.latest.revision)
-        except ChangesGone:  # The store has been busy with other keys, so a probe must cover the time until now.
+        except ChangesGone:
+            # The store has discarded that revision's history, so ask the dispatcher about the changes until now.
             revision = await self._store_revision()
             self._client.ask()
             await self._wait_for_change(revision)

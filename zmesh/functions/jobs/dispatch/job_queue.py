@@ -19,19 +19,19 @@ from zmesh.state.protocol.kv_store import KeyValue
 class JobQueue:
     """Moves each free job through its delay, its concurrency key, the ready queue and the rate limit.
 
-    A job is free if nobody has claimed it, or if the worker that has is no longer registered or has dropped it. The
-    dispatcher passes on what its watch delivers.
+    A job is free if it is unclaimed, or if its worker is no longer registered or has dropped the job. The dispatcher
+    feeds this class with the changes from its watch of the store.
     """
 
     def __init__(self, context: WorkerContext) -> None:
         store = context.store
         settings = context.settings
-        self.jobs: dict[str, KeyValue] = {}  # by id
+        self.jobs: dict[str, KeyValue] = {}  # by job id
         self.other_keys: dict[str, bytes] = {}
         self.workers: set[str] = set()
         self.worker_by_job: dict[str, str] = {}
-        self.declined: dict[str, JobRecord] = {}  # by id
-        self.dropped: dict[str, tuple[str, ...]] = {}  # by worker: see ``Demand``
+        self.declined: dict[str, JobRecord] = {}  # by job id
+        self.dropped: dict[str, tuple[str, ...]] = {}  # each worker's ``Demand.dropped``
         self.ready = ReadyQueue()
         self._keys = store.keys
         self._wall_ms = store.runtime.wall_ms
@@ -61,7 +61,7 @@ class JobQueue:
         return self._rate_limiter is None or self._rate_limiter.has_permit
 
     def idle_s(self) -> float:
-        """For how long no job can start, unless the store changes."""
+        """Return the time until a job can next start, unless the store changes."""
         if self.ready or (self._key_limiter is not None and self._key_limiter.is_reading):
             return 0.0
         return max(0.0, (min(self._delayed.next_ms, self._scheduler.next_ms) - self._wall_ms()) / 1000)
@@ -75,7 +75,7 @@ class JobQueue:
         return self.requeue(job_id)
 
     def update_other(self, entry: KeyValue, *, is_initial: bool) -> None:
-        """Apply a key of a worker, of the schedule or of a limit."""
+        """Apply a change to a key that is not a job's: a worker's registration, the schedule or a limit."""
         keys = self._keys
         if entry.version:
             self.other_keys[entry.key] = entry.value
@@ -104,7 +104,7 @@ class JobQueue:
             self.requeue(job_id)
 
     def requeue(self, job_id: str, *, at_front: bool = False) -> JobRecord | None:
-        """Record which worker has a job, and queue the job if none has. Returns its record."""
+        """Record which worker holds a job, or queue the job if it is free. Returns the job's record."""
         self.ready.discard(job_id)
         self._delayed.discard(job_id)
         self.worker_by_job.pop(job_id, None)
@@ -134,7 +134,7 @@ class JobQueue:
         return record
 
     def may_claim(self, worker: str, job_id: str) -> bool:
-        """Whether a free job is for this worker. Only the worker that has dropped a job can claim it again."""
+        """Whether a worker may claim a free job. A dropped job is reserved for the worker that dropped it."""
         holder = self.worker_by_job.get(job_id)
         if holder in self.workers:
             return holder == worker
@@ -148,7 +148,7 @@ class JobQueue:
         return Offer(job_id, entry.value, entry.mod_revision, permit, key, gate_below)
 
     def release(self, offer: Offer, concurrency_key: str = "") -> None:
-        """End an offer. ``concurrency_key`` is from a worker whose code can decode arguments that this one cannot."""
+        """End an offer. A worker supplies ``concurrency_key`` if the dispatcher could not decode the arguments."""
         if self._rate_limiter is not None and offer.permit is not None:
             self._rate_limiter.release(*offer.permit)
         if self._key_limiter is not None and concurrency_key:

@@ -37,7 +37,7 @@ _KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
 
 
 class _FreeJob(NamedTuple):
-    """A job that no worker has. Such jobs sort in the order in which they should start."""
+    """A job that no worker holds. Free jobs sort in the order in which they should start."""
 
     negated_priority: int
     revision: int
@@ -48,14 +48,14 @@ class _FreeJob(NamedTuple):
 
 
 class _KeyGroup:
-    """The jobs that have one key."""
+    """The jobs that share one concurrency key."""
 
     __slots__ = ("admitted", "holders", "waiting")
 
     def __init__(self) -> None:
         # A job's id is counted once for its record, and once for each of its running attempts.
         self.holders = Counter[str]()
-        # The waiting jobs are sorted. Those that the key has room for are also admitted to the ready queue.
+        # The waiting jobs are sorted. As many as the key's limit allows are also admitted to the ready queue.
         self.waiting: list[_FreeJob] = []
         self.admitted: dict[str, _FreeJob] = {}
 
@@ -75,7 +75,7 @@ class KeyLimiter:
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
         self._store = store
         self._signature = server.signature
-        # Computing a key runs user code. In threads of its own, that code can delay only the job that it belongs to.
+        # Computing a key runs user code. A separate thread pool keeps slow code from delaying other jobs.
         self._threads = ThreadPool(server.threads.loop, "concurrency keys", KEY_THREADS, server.threads.network)
         self._limit = limit
         self._ready = ready
@@ -87,7 +87,7 @@ class KeyLimiter:
         # All of these dictionaries are indexed by job id.
         # Each computed key is stored as (uid, key), because a later job can reuse the id.
         self._keys: dict[str, tuple[str, str]] = {}
-        # These are the keys in the jobs' records, and the names of the jobs' holds in the store.
+        # These are the concurrency keys in the jobs' records, and the store keys of the jobs' holds.
         self._held_keys: dict[str, str] = {}
         self._holds: dict[str, dict[str, None]] = {}
         # A free job waits for its arguments to be read, then for its key to be computed, and then for room.
@@ -235,7 +235,10 @@ class KeyLimiter:
             self._stalls.close()
 
     async def _read_keys(self) -> None:
-        """Workers compute the keys, because a caller may have neither the function's code nor its current version."""
+        """Read the arguments of a batch of jobs, and compute their keys.
+
+        Callers cannot compute the keys, because they may not have the current version of the function's code.
+        """
         jobs = list(islice(self._unread.values(), MAX_TXN_OPERATIONS))
         reads = tuple(Get(self._store.keys.data_by_uid(job.uid) + JOB_ARGUMENTS) for job in jobs)
         done = await retry_until_available(self._store.strong.read, reads, STORE_TIMEOUT_S)
@@ -290,7 +293,7 @@ class _StalledKeys:
         self._function = store.function
         self._incidents = store.runtime.incidents
         self._loop = asyncio.get_running_loop()
-        # Each key that is at its limit maps to the time since when jobs have waited, and to the id of one holder.
+        # Each key that is at its limit maps to the time when jobs began to wait, and to the id of one holder.
         self._full: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._reported_key = ""
         self._timer: asyncio.TimerHandle | None = None

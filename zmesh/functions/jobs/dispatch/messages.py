@@ -18,18 +18,20 @@ from zmesh.state.channel import JOBS_STREAM, Channel, Service
 
 
 class Offer(Struct, array_like=True, frozen=True, gc=False):
-    """A free job, with what its claim must acquire."""
+    """A free job, and the limits that a claim of the job must acquire."""
 
     job_id: str
-    record: bytes  # the value of its open key
-    revision: int  # of that key
-    permit: tuple[int, int] | None = None  # the number and the revision of a permit of the rate limit
+    # These are the value and the revision of the job's open key.
+    record: bytes
+    revision: int
+    permit: tuple[int, int] | None = None  # a rate limit permit, as (number, revision)
     concurrency_key: str = ""
-    gate_below: int = 0  # the bound for the version of that key's gate; 0 if the job already holds the key
+    # The claim succeeds only if the gate's version is below this value. 0 means that the job already holds its key.
+    gate_below: int = 0
 
 
 class ClaimState(Struct, array_like=True, frozen=True, gc=False):
-    """Who had a job at one revision."""
+    """Which worker and attempt held a job at one revision of the store."""
 
     revision: int
     worker: str = ""
@@ -48,28 +50,34 @@ class ClaimState(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Demand(Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """A worker's request for jobs. The dispatcher replies at once, even if it has none."""
+    """A worker's request for jobs. The dispatcher replies at once, even if it has no jobs."""
 
     session: int  # 0 ends the current session
     number: int = 0
-    limit: int = 0  # how many offers the worker accepts, counted from the start of the session
-    returned: dict[str, str] = {}  # the offers that it has not taken, each with its concurrency key or ""
-    deferred: tuple[str, ...] = ()  # the jobs of which an earlier attempt still runs on its node
-    dropped: tuple[str, ...] = ()  # the jobs that it may have claimed, but does not run
+    # The worker accepts this many offers in total, counted from the start of the session.
+    limit: int = 0
+    # The worker has not taken these offers. Each job id maps to the job's concurrency key, or to "".
+    returned: dict[str, str] = {}
+    # An earlier attempt of each of these jobs is still running on the worker's node.
+    deferred: tuple[str, ...] = ()
+    # The worker may have claimed these jobs, but is not running them.
+    dropped: tuple[str, ...] = ()
 
 
 class Supply(Struct, array_like=True, gc=False, tag=1):
-    """The dispatcher's offers and news for one worker."""
+    """The dispatcher's offers and job updates for one worker."""
 
     session: int = 0
-    number: int = 0  # counts from 1 in each session; 0 ends the session
+    number: int = 0  # Messages are numbered from 1, and 0 ends the session.
     demand: int = 0  # the number of the latest ``Demand`` that has arrived
-    limit: int = 0  # that of the demand, or less after an offer has expired
+    limit: int = 0  # ``Demand.limit``, or less after an offer has expired
     offers: list[Offer] = []
     claims: dict[str, ClaimState] = {}  # the worker's jobs that have changed
     answered: list[str] = []  # the worker's jobs that have received an answer
-    revision: int = 0  # up to which the dispatcher has seen the queue; 0 while it loads the queue
-    idle_s: float = 0.0  # for how long it has nothing to do, unless the queue changes
+    # The dispatcher has seen the queue up to this revision. The value is 0 while the queue is loading.
+    revision: int = 0
+    # No job can start for this long, unless the queue changes.
+    idle_s: float = 0.0
     queued: int = 0
     has_ready_jobs: bool = False
     interval: bytes = b""  # the stored ``LongestInterval``

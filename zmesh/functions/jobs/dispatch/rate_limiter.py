@@ -65,7 +65,7 @@ class RateLimiter:
             self._free[key] = None
 
     def update(self, entry: KeyValue, *, is_initial: bool) -> None:
-        """``is_initial`` means that the permit was written before this dispatcher began to watch."""
+        """Apply a change of a permit. ``is_initial`` means that it was written before the watch started."""
         key = entry.key
         if key not in self._revisions or entry.mod_revision <= self._revisions[key]:
             return

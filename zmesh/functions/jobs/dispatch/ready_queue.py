@@ -21,7 +21,7 @@ class ReadyQueue:
         return any(self._levels.values())
 
     def add(self, job_id: str, *, at_front: bool, priority: int = MessagePriority.NORMAL) -> None:
-        """The job must not be in the queue."""
+        """Add a job, which must not be in the queue already."""
         level = self._levels[priority]
         level[job_id] = None
         if at_front:

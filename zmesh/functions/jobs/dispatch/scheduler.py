@@ -20,7 +20,8 @@ from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 
 logger = logging.getLogger("zmesh.jobs")
-RETRY_S: Final = 1.0  # after a write, unless the watch reports a change first
+# After a write, the scheduler checks again this soon, unless the watch reports a change first.
+RETRY_S: Final = 1.0
 
 
 class Scheduler:
@@ -33,22 +34,23 @@ class Scheduler:
     """
 
     def __init__(self, fingerprint: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
-        self.next_ms = 0.0  # when it acts next, unless the store changes
+        # The scheduler next acts at this wall-clock time, unless the store changes.
+        self.next_ms = 0.0
         self._fingerprint = fingerprint.encode()
         self._store = store
         self._runtime = store.runtime
         self._cron = cron
         self._open_jobs = open_jobs
-        self._candidates: dict[str, tuple[int, bytes]] = {}  # by key: the revision and the fingerprint
+        self._candidates: dict[str, tuple[int, bytes]] = {}  # store key -> (revision, fingerprint)
         self._state: ScheduleState | None = None
-        self._revision = 0  # of the state; 0 if there is none
+        self._state_revision = 0  # 0 if no state is stored
         self._last_job_id = ""
         self._wakeup = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
-        """The state or a candidate has changed."""
+        """Apply a change of the schedule's state or of a candidate."""
         if entry.key == self._store.keys.schedule:
-            self._revision = entry.mod_revision if entry.version else 0
+            self._state_revision = entry.mod_revision if entry.version else 0
             self._state = ScheduleState.decode(entry.value) if entry.version else None
             self._last_job_id = "" if self._state is None else self._state.last_job_id
         elif entry.version:
@@ -62,7 +64,7 @@ class Scheduler:
             self._wakeup.set()
 
     async def run(self, loaded: asyncio.Event) -> NoReturn:
-        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        """Spawn scheduled jobs until cancelled. Raises ``Refused``, and ``PeerLost`` when the node leaves."""
         try:
             while True:
                 await loaded.wait()
@@ -71,7 +73,7 @@ class Scheduler:
                 delay_s: float | None = RETRY_S
                 try:
                     delay_s = await self._advance()
-                except MinorityPartition:  # an unavailable store has an incident of its own
+                except MinorityPartition:  # The store reports its own outage.
                     pass
                 except BacklogFull as error:
                     self._report(f"a scheduled run is overdue: {error}")
@@ -84,10 +86,10 @@ class Scheduler:
             self._report("")
 
     async def _advance(self) -> float | None:
-        """Do what is due. Returns how long to sleep; None for until something changes."""
+        """Do what is due. Returns the seconds to sleep, or None to sleep until something changes."""
         cron = self._cron
         state = self._state
-        if cron is None and self._revision and not self._candidates:
+        if cron is None and self._state_revision and not self._candidates:
             await self._write(Delete(self._store.keys.schedule))
             return RETRY_S
         if cron is None or not self._candidates or max(self._candidates.values())[1] != self._fingerprint:
@@ -110,9 +112,10 @@ class Scheduler:
 
     async def _spawn(self, before: ScheduleState, after: ScheduleState) -> None:
         store = self._store
-        guards = unchanged(store.keys.schedule, self._revision), absent(store.keys.open + before.last_job_id)
+        guards = unchanged(store.keys.schedule, self._state_revision), absent(store.keys.open + before.last_job_id)
         is_spawned = await store.spawn_scheduled(after.last_job_id, after.last_ms, guards, self._put(after))
-        if not is_spawned:  # if the guards hold, the id is taken, and that job counts for the occurrence
+        # If the guards still hold, a job with this id already exists, and counts as this occurrence.
+        if not is_spawned:
             await store.strong.transact(Txn(guards, (self._put(after),)), store.timeout_s)
         elif after.skipped > before.skipped:
             logger.warning(
@@ -126,7 +129,9 @@ class Scheduler:
         return Put(self._store.keys.schedule, msgspec.msgpack.encode(state))
 
     async def _write(self, write: Put | Delete) -> None:
-        await self._store.strong.transact(Txn((unchanged(write.key, self._revision),), (write,)), self._store.timeout_s)
+        await self._store.strong.transact(
+            Txn((unchanged(write.key, self._state_revision),), (write,)), self._store.timeout_s
+        )
 
     def _report(self, reason: str) -> None:
         if reason:

@@ -29,19 +29,26 @@ from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
-IDLE_S: Final = 150.0  # until an unused copy is dropped; longer than Prometheus waits between two scrapes
-SORT_DIVISOR: Final = 4  # if fewer than a quarter of the jobs match, sorting those beats scanning all
-BATCH: Final = 5000  # jobs that are indexed or searched without yielding to the event loop
-MAX_LAG_S: Final = 1.0  # how long a reader waits for the copy to get a change that this node already knows of
+# An unused copy is dropped after this time, which is longer than Prometheus's scrape interval.
+IDLE_S: Final = 150.0
+# If fewer than a quarter of the jobs match, sorting the matches is faster than scanning all jobs.
+SORT_DIVISOR: Final = 4
+# At most this many jobs are indexed or searched without yielding to the event loop.
+BATCH: Final = 5000
+# A query waits this long for the copy to catch up with a change that this node has already seen.
+MAX_LAG_S: Final = 1.0
 _TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
 _QUEUED: Final = _TAGS[JobState.QUEUED]
-_TIMED: Final = b"timed"  # replaces ``_QUEUED`` for jobs with a start time or a backoff, even after they become due
-# The buckets of jobs that workers have declined. A blocked job is in no other bucket of a state.
+# Queued jobs with a start time or a backoff are in this bucket instead of ``_QUEUED``, even after they become due.
+_TIMED: Final = b"timed"
+# These buckets have the jobs that workers have declined. A blocked job is not in the bucket of its stored state.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
-_OF_FORMAT: Final = b"format %d"  # the bucket of the unfinished jobs that need a worker of this storage format
-# A record without any of these fields is only in the bucket of its state, so it need not be decoded.
-_BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")  # A6 begins a string of six bytes
+# Each of these buckets has the unfinished jobs that need a worker with a given storage format.
+_OF_FORMAT: Final = b"format %d"
+# A record without any of these fields is only in the bucket of its state, so it need not be decoded. In MessagePack,
+# 0xA6 begins a string of six bytes.
+_BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 
 class JobIndex:
@@ -56,10 +63,12 @@ class JobIndex:
         self._store = store
         self._tasks = store.runtime.tasks
         self._jobs: dict[str, KeyValue] = {}  # by key, the oldest first
-        self._buckets: dict[bytes | str, dict[str, None]] = {}  # keys, by the tag of their state and by owner
-        self._backlog_bytes = Counter[str]()  # of unfinished jobs, by owner
-        self._due_times: list[int] = []  # of the jobs in ``_TIMED``, sorted
-        self._revision = -1  # up to which the copy has all changes; -1 while it is not loaded
+        # A bucket is a set of status keys. Its name is a state's tag, an owner, or one of the constants above.
+        self._buckets: dict[bytes | str, dict[str, None]] = {}
+        self._backlog_bytes = Counter[str]()  # the size of each owner's unfinished jobs
+        self._due_times: list[int] = []  # the sorted due times of the jobs in ``_TIMED``
+        # The copy has all changes up to this revision. The value is -1 until the copy is loaded.
+        self._revision = -1
         self._changed = asyncio.Event()
         self._is_used = False
         self._sync_task: asyncio.Task[None] | None = None
@@ -132,7 +141,8 @@ class JobIndex:
         prefix = self._store.keys.status + wanted.id_prefix
         owned = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
         found: list[KeyValue] = []
-        candidates = list(self._candidates([wanted.owner] if wanted.owner else names))  # a copy, since this yields
+        # Copy the candidates, because the loop below yields to the event loop.
+        candidates = list(self._candidates([wanted.owner] if wanted.owner else names))
         for number, entry in enumerate(reversed(candidates), start=1):
             if not number % BATCH:
                 await asyncio.sleep(0)
@@ -154,7 +164,7 @@ class JobIndex:
         )
 
     async def check_quota(self, owner: str, job_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner has more of the backlog than is free, so that some is left for others."""
+        """Raise ``BacklogFull`` if an owner's jobs use more bytes than are still free. This leaves room for others."""
         store = self._store
         free_bytes = await store.count_free_bytes()
         await self._refresh()
@@ -174,7 +184,7 @@ class JobIndex:
         return [_TAGS[state]]
 
     def _candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
-        """The jobs in these buckets and perhaps all others, the oldest first."""
+        """Return the jobs in these buckets, the oldest first. If the buckets are large, return all jobs instead."""
         buckets = [self._buckets.get(name, {}) for name in names]
         if sum(map(len, buckets)) * SORT_DIVISOR >= len(self._jobs):
             return self._jobs.values()
@@ -293,5 +303,6 @@ class IndexedJobStore(JobStore):
         return JobIndex(self)
 
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
-        if self.backlog.is_half_full:  # before that, no owner can have reached its quota
+        # No owner can reach its quota before the backlog is half full.
+        if self.backlog.is_half_full:
             await self.index.check_quota(owner, new_id)

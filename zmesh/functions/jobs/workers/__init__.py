@@ -1,4 +1,4 @@
-"""The worker's side of jobs: how a node takes a job, and when it lets a job go.
+"""The worker's side of jobs: how a node claims jobs, and when it hands them over.
 
 - ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
 - ``worker``: registers itself, and claims and runs the jobs that the dispatcher offers.
@@ -6,5 +6,5 @@
 - ``eviction``: ends the claims of a process that hangs.
 - ``held_limits``: acquires and releases the permit and the concurrency key of a job.
 - ``subprocesses``: kills the subprocesses for which a stopped job was waiting.
-- ``watchdog``: detects a queue that makes no progress, and reports it and the jobs that no worker can run.
+- ``watchdog``: reports a queue that makes no progress, and jobs that no worker can run.
 """

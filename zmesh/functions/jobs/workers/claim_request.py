@@ -20,9 +20,12 @@ from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, ReadResult, Txn, TxnDone
 from zmesh.state.strong.access_check import JOB_ARGUMENTS
 
-POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
-MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
-SLOW_CLAIM_S: Final = 0.5  # during a longer claim, the other workers may have presumed this one dead
+# After this many crashes, a job is a poison candidate: it may be their cause. A node runs one candidate at a time.
+POISON_CRASHES: Final = 2
+# One poison candidate keeps the next one waiting for at most this time.
+MAX_ISOLATION_S: Final = 30.0
+# If a claim takes longer than this, the other workers may have presumed the claiming worker dead.
+SLOW_CLAIM_S: Final = 0.5
 
 
 class ClaimRequest:
@@ -44,11 +47,13 @@ class ClaimRequest:
         isolation: asyncio.Lock,
     ) -> None:
         """``worker`` is registered under ``lease``, among ``workers``. A poison candidate must hold ``isolation``."""
-        # This is the job's open key: as it was offered, and then as it was claimed.
+        # This is the job's open key. It has the offered value until the claim succeeds, and then the claimed value.
         self.entry = KeyValue(context.store.keys.open + offer.job_id, offer.record, 0, offer.revision, 1, 0)
-        self.may_be_written = False  # the store has the claim, or a try has had no clear outcome
-        self.has_slot = True  # meaningless once an execution owns the slot
-        self.is_held_elsewhere = False  # the job or a limit was not as free as the dispatcher had seen
+        # The claim is stored, or the outcome of its transaction is unknown.
+        self.may_be_written = False
+        self.has_slot = True  # This is ignored once an execution owns the slot.
+        # The claim has failed although the job is unchanged, usually because another worker holds the job or a limit.
+        self.is_held_elsewhere = False
         self._context = context
         self._store = context.store
         self._strong = context.store.strong
@@ -60,15 +65,17 @@ class ClaimRequest:
         self._lease = lease
         self._workers = workers
         self._isolation = isolation
-        self._isolation_timer: asyncio.TimerHandle | None = None  # while this job holds the lock
+        self._isolation_timer: asyncio.TimerHandle | None = None  # set while this job holds ``isolation``
         self._limits = limits
         self._concurrency_key = offer.concurrency_key
-        self._attempt_writes: tuple[Put, ...] = ()  # of the attempt before, if that was lost or cancelled
-        self._confirmed_at = 0.0  # when the worker sent the last request that has shown it to be registered
-        self._data: ReadResult | None = None  # as much as the transaction has returned
+        # These writes record the previous attempt, if it was lost or cancelled.
+        self._attempt_writes: tuple[Put, ...] = ()
+        # This is when the worker sent the last request that confirmed its registration.
+        self._confirmed_at = 0.0
+        self._data: ReadResult | None = None  # the first page of the job's data
 
     async def missing_key(self) -> str:
-        """The job's concurrency key, if the dispatcher's code cannot decode the arguments, but this worker's can."""
+        """Compute the job's concurrency key if the dispatcher could not. Returns "" if there is no key to report."""
         limit = self._context.settings.key_limit
         if limit is None or self._concurrency_key:
             return ""
@@ -84,10 +91,11 @@ class ClaimRequest:
             return limit.key_of({})
 
     async def write(self) -> JobRecord | None:
-        """Returns the job's new record, or None if this worker must not run it. Raises the store's errors."""
+        """Claim the job. Returns its new record, or None if this worker must not run it. Raises the store's errors."""
         entry = self.entry
         is_cleanup = self._queued.state is JobState.CANCELLED
-        if is_cleanup and self._queued.crashes >= self._context.max_crashes:  # it keeps crashing its workers
+        # Give up on a cleanup that keeps crashing its workers.
+        if is_cleanup and self._queued.crashes >= self._context.max_crashes:
             txn = Txn((unchanged(entry.key, entry.mod_revision),), (Delete(entry.key),))
             await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
             return None
@@ -98,7 +106,8 @@ class ClaimRequest:
         claimed = writes[0].value
         try:
             done = await self._transact(writes[:1] if is_cleanup else writes)  # a cancelled job's status is final
-        except LeaseGone:  # that of a hold
+        except LeaseGone:
+            # The worker's lease has expired, so the hold on the concurrency key cannot be written.
             self.is_held_elsewhere = True
             return None
         if done.succeeded:
@@ -146,8 +155,10 @@ class ClaimRequest:
         if record.starts:
             self._attempt_writes = await self._store.interrupted_attempt_writes(record)
         now_ms = self._store.runtime.wall_ms()
-        declined_by = record.declined_by if record.is_declined else ()  # else the job has moved on since
-        will_start = record.crashes < self._context.max_crashes  # else the execution only fails the job
+        # Earlier refusals no longer count if the job has made progress since.
+        declined_by = record.declined_by if record.is_declined else ()
+        # After too many crashes, the job is only claimed to be marked as failed.
+        will_start = record.crashes < self._context.max_crashes
         return replace(
             record,
             state=JobState.ASKING if record.question_id else JobState.RUNNING,
@@ -166,7 +177,7 @@ class ClaimRequest:
         )
 
     async def _isolate_poison_candidate(self) -> None:
-        """Wait, without a slot, until no other job that may crash its node runs here. So the innocent ones finish."""
+        """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
         self.has_slot = False
         self._context.slots.leave()
         await self._isolation.acquire()
@@ -189,12 +200,13 @@ class ClaimRequest:
         return await load_all(self._strong, data)
 
     async def holds_limits(self) -> bool:
-        """Whether the worker is still registered as it was for the claim. If not, others may be using its limits."""
+        """Whether the worker still has the lease that it claimed with. If not, other jobs may be using its limits."""
         allowed_s = SLOW_CLAIM_S
         while self._limits.then and self._loop.time() - self._confirmed_at > allowed_s:
             self._confirmed_at = self._loop.time()
             own = await retry_until_available(self._strong.value, self._keys.worker + self._worker, STORE_TIMEOUT_S)
             if own is None or own.lease != self._lease:
                 return False
-            allowed_s += SLOW_CLAIM_S  # or no job would start over a slow link
+            # Allow more time in each round. Otherwise, no job would ever start over a slow link.
+            allowed_s += SLOW_CLAIM_S
         return True

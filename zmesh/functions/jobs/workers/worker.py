@@ -31,14 +31,17 @@ from zmesh.functions.jobs.workers.held_limits import HeldLimits
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
 from zmesh.state.protocol.kv_store import RENEWALS, Get, KeyValue, Put, Txn
 
-LEASE_S: Final = 60.0  # at least; others revoke the lease of a dead worker at once
-UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
+# This is the shortest lease. It can be long, because other workers revoke a dead worker's lease at once.
+LEASE_S: Final = 60.0
+# A worker counts as dead if its node is still unknown to this node after this time.
+UNKNOWN_NODE_GRACE_S: Final = 5.0
 PRUNE_INTERVAL_S: Final = 3600.0
-WATCH_LAG_S: Final = 0.02  # for the dispatcher to see why a claim has failed, before it gets the offer back
+# A failed offer is returned after this delay, so that the dispatcher first sees why the claim has failed.
+WATCH_LAG_S: Final = 0.02
 
 
 def incident_source(function: str) -> str:
-    """The source of the incident that says why this node cannot be a worker."""
+    """Return the ``source`` of the incident that explains why this node cannot run a function's jobs."""
     return f"worker of {function}"
 
 
@@ -49,8 +52,10 @@ class SharedByWorkers:
         self.channel = channel
         self.processes = processes
         self.store_of = store_of
-        self.isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
-        # By function and id: the jobs that have a task or a thread here. Each is resolved when the last has ended.
+        # A job that is suspected of crashing its node (a poison candidate) holds this lock while it runs.
+        self.isolation = asyncio.Lock()
+        # Each (function, job id) with a task or a thread on this node has a future, which is resolved when all of them
+        # have ended.
         self.attempts: dict[tuple[str, str], asyncio.Future[None]] = {}
 
 
@@ -62,7 +67,8 @@ class Worker:
     claim itself has no lease, so an outage of the store cancels nothing. Wrongly presuming a worker dead costs a
     repeated step, and never a result.
 
-    A worker is used once, from ``run`` to ``hand_over``. A node that resumes makes a new one, with another name.
+    A worker is used once, from ``run`` to ``hand_over``. A node that resumes after a drain creates a new worker, with
+    another name.
     """
 
     def __init__(
@@ -82,30 +88,35 @@ class Worker:
         self._task_context = copy_context()  # A job must not inherit the context in which its offer arrives.
 
         self._workers: dict[str, KeyValue] = {}  # the registrations, by name
-        self._seen_at: dict[str, float] = {}  # when this node saw each of them, by the loop's clock
+        self._seen_at: dict[str, float] = {}  # the loop time at which each registration was seen
         self._watchdog = QueueWatchdog(name, context.store)
         self._limits = HeldLimits(name, context.store)
         self._client = DispatchClient(name, context, shared.channel, self._may_claim)
         new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
         self._election = DispatcherElection(name, context, self._workers, self._client, new_dispatcher)
 
-        # The jobs of this worker, by id.
-        self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
-        self._executions: dict[str, Execution] = {}  # from its success
-        self._interrupted: set[str] = set()  # cancelled, or taken by another worker
-        self._closing: dict[asyncio.Task[None], Execution] = {}  # ended, but their tasks or threads may still run
-        self._early_states: dict[str, ClaimState] = {}  # news that has arrived before the reply to the claim
-        self._unverified: dict[str, None] = {}  # news of these jobs may have been missed
+        # A job has a task from the start of its claim, and an execution once the claim has succeeded.
+        self._job_tasks: dict[str, asyncio.Task[None]] = {}
+        self._executions: dict[str, Execution] = {}
+        # These jobs were cancelled, or taken by another worker.
+        self._interrupted: set[str] = set()
+        # These attempts have ended, but their tasks or threads may still be running.
+        self._closing: dict[asyncio.Task[None], Execution] = {}
+        # These updates from the dispatcher have arrived before the store's reply to the claim.
+        self._early_states: dict[str, ClaimState] = {}
+        # Updates of these jobs may have been missed, so their claims must be read from the store.
+        self._unverified: dict[str, None] = {}
         self._must_verify = asyncio.Event()
 
         self._history = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # when the latest claim began
 
-        self._store_error = self._loop.create_future()  # gets the first error of a job's task
+        # This future gets the first store error of any job's task, which ends ``run``.
+        self._store_error = self._loop.create_future()
         self._lease = 0
         self._lease_lost = asyncio.Event()
-        self._is_leaving = False  # it claims no more jobs
-        self._has_left = False  # it does not register again
+        self._is_leaving = False  # The worker claims no more jobs.
+        self._has_left = False  # The worker does not register again.
         self._prune_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -139,12 +150,14 @@ class Worker:
         """Requeue all jobs, and unregister. Running steps get ``grace_s`` to finish. Call ``stop_claiming`` first."""
         for job_id, task in self._job_tasks.items():
             if job_id not in self._executions:
-                task.cancel()  # if its claim still arrives, the job is free again when the lease has ended
+                # If the claim still reaches the store, the job becomes free when the lease ends.
+                task.cancel()
         executions = self._executions.values()
         has_abandoned = False
         if not (self._threads_hold_keys() or (waits_for_threads and any(each.has_threads for each in executions))):
             for execution in executions:
-                if execution.is_suspended:  # the end of the lease frees it soon, without a write for each
+                # Ending the lease frees all suspended jobs at once, which saves a write per job.
+                if execution.is_suspended:
                     execution.abandon()
                     has_abandoned = True
         hand_overs = [
@@ -164,7 +177,9 @@ class Worker:
         while waits_for_threads and self._threads_hold_keys():
             await asyncio.wait([*self._closing, *self._job_tasks.values()], return_when=asyncio.FIRST_COMPLETED)
         self._has_left = True
-        if self._threads_hold_keys():  # their holds must outlast the shutdown code, so the lease ends with the node
+        # Running threads must keep their concurrency keys during the shutdown code. So do not revoke the lease, but let
+        # it end with the node.
+        if self._threads_hold_keys():
             self._lease = 0
         if self._lease:
             with suppress(NetworkError):
@@ -193,7 +208,10 @@ class Worker:
     # -- the registered workers ----------------------------------------------------------------------------------------
 
     async def _keep_registered(self) -> None:
-        """Register again whenever the lease is lost. That stops no job: only another worker's claim does."""
+        """Register again whenever the lease is lost.
+
+        Losing the lease stops no job: only another worker's claim does.
+        """
         strong = self._strong
         while self._should_be_registered():
             lease_lost = asyncio.Event()
@@ -203,7 +221,8 @@ class Worker:
             lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
             grant = partial(strong.grant, lease_s, lost=lease_lost.set)
             self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
-            if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
+            # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
+            if self._has_left:
                 strong.held_leases.end_soon(self._lease)
                 break
             with suppress(LeaseGone):
@@ -218,7 +237,8 @@ class Worker:
             if self._lease:
                 strong.held_leases.end_soon(self._lease)
         if self._has_left:
-            await asyncio.Event().wait()  # until cancelled: after a return, the supervisor would start a new worker
+            # Wait until cancelled. If this method returned, the supervisor would start a new worker.
+            await asyncio.Event().wait()
 
     def _registration(self) -> Txn:
         settings = self._context.settings
@@ -246,7 +266,8 @@ class Worker:
             is_overdue = now - self._seen_at[name] >= grace_s
             if self._processes.is_up(process):
                 if not self._runtime.access.may_offer(node_id, self._store.function):
-                    self._strong.held_leases.end_soon(worker.lease)  # the policy keeps it from even doing that itself
+                    # The policy has excluded that worker, so it cannot even revoke its own lease.
+                    self._strong.held_leases.end_soon(worker.lease)
             elif self._processes.has_ended(process) or (is_overdue and self._processes.is_unknown(process)):
                 self._strong.held_leases.end_soon(worker.lease)
             else:
@@ -280,7 +301,7 @@ class Worker:
             self._lease_lost.set()  # Another worker has presumed this one dead.
         self._watchdog.update_worker(name, entry)
 
-    # -- news of this worker's jobs ------------------------------------------------------------------------------------
+    # -- updates of this worker's jobs ---------------------------------------------------------------------------------
 
     def _receive(self, sender: str, message: Demand | Supply) -> None:
         if isinstance(message, Demand):
@@ -290,7 +311,8 @@ class Worker:
         before = self._client.latest
         if self._has_left or not self._client.accept(sender, message) or not message.revision:
             return
-        if not before.revision:  # The dispatcher reports the changes from now on, and the store has the earlier ones.
+        # The dispatcher only reports changes from now on, so read any earlier changes from the store.
+        if not before.revision:
             self._verify([*self._job_tasks, *self._client.dropped])
         for job_id, state in message.claims.items():
             self._check_claim(job_id, state)
@@ -330,7 +352,7 @@ class Worker:
                     self._check_claim(job_id, ClaimState(done.revision))
 
     def _check_claim(self, job_id: str, state: ClaimState) -> None:
-        """Tell an execution of a write to its job's open key that came after its claim."""
+        """Cancel or abandon a job's execution if a write after its claim has cancelled the job or ended the claim."""
         execution = self._executions.get(job_id)
         if execution is None:
             if job_id in self._job_tasks:
@@ -362,7 +384,8 @@ class Worker:
         job_id = offer.job_id
         record = read_record(offer.record)
         earlier = self._shared.attempts.get((self._store.function, job_id))
-        if earlier is not None and job_id not in self._client.deferred:  # A thread cannot be stopped.
+        # An earlier attempt may still have a thread here, which cannot be stopped. Defer the job until it ends.
+        if earlier is not None and job_id not in self._client.deferred:
             self._client.deferred[job_id] = None
             earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
         if record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
@@ -386,7 +409,8 @@ class Worker:
 
     def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
-        has_threads = closing is not None and self._closing.pop(closing).has_threads  # only when the node leaves
+        # Threads can remain at this point only if the node is leaving.
+        has_threads = closing is not None and self._closing.pop(closing).has_threads
         if not has_threads:
             self._limits.release_hold(job_id)
 
@@ -436,7 +460,7 @@ class Worker:
             data = await claim.read_data()
             if not execution.is_stopped:
                 await self._run(execution, claim, data)
-        except NetworkError as error:  # a refusal, or a full etcd
+        except NetworkError as error:  # The policy refused a request, or etcd is full.
             if not self._store_error.done():
                 self._store_error.set_exception(error)
 
