@@ -9,7 +9,7 @@ The terms of this package:
 
 - A **sequence** is the ordered, numbered messages from one journal to one agent with one priority.
 - A **span** is consecutive messages of a sequence that share a row in the journal, and are processed as a unit.
-- A **batch** is the spans that travel in one record. An **ack** carries the answers and questions about them.
+- A **batch** is the spans that are sent in one record. An **ack** carries status reports and queries about spans.
 - A **work item** is a message to a **target**, a capability or a queue group, that any of several agents may handle.
   It is *reassignable*: the sender keeps it until it is handled, and moves it to another agent if the first is lost.
 - A **producer id** identifies the process that numbered a message. It exposes a sender whose disk was rolled back.
@@ -27,7 +27,7 @@ The modules, in the order of a message's path:
 - ``receipts``: the progress that a sender's ``Receipt`` shows
 - ``work_queue``: prefetch and reassignment of work items, at the sender and at the receiver
 - ``takeover``: work items whose sender is gone too, and incidents about messages that wait
-- ``locator``: targets, and the questions that this package asks about the mesh
+- ``locator``: targets, and lookups of the mesh's nodes and agents
 - ``spans``: the spans that the outbox and the inbox hold in memory, and their write-back to the journal
 - ``tables``: the journal's tables and row format
 - ``sender_epochs``: which process numbered which part of a sequence

@@ -30,9 +30,9 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.runtime import NodeRuntime
 
-# For a sender to learn of an attempt, before a handler starts that may kill this process.
+# Before a handler starts that may kill this process, wait up to this long for the sender to learn of the attempt.
 REPORT_TIMEOUT_S: Final = 1.0
-OUTCOMES_S: Final = 0.002  # for outcomes to share an ack, if more messages wait or the sender allows it
+OUTCOMES_S: Final = 0.002  # Outcomes may wait this long to share an ack, if more messages follow or the sender allows.
 
 
 class DurableBatchAcks:
@@ -54,11 +54,11 @@ class DurableBatchAcks:
         self._locator = locator
         self._link_to = link_to
         self._loopback = loopback
-        self.senders: dict[bytes, str] = {}  # by journal id: the node that used the journal last
+        self.senders: dict[bytes, str] = {}  # maps each journal id to the node that last used that journal
         self._open: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
-        self._is_scheduled = False  # for the next tick
-        self._timer: asyncio.TimerHandle | None = None  # for outcomes that may wait
+        self._is_scheduled = False  # whether ``_send_all`` runs in the next tick
+        self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
 
     def add_stored(self, effect: AckStored) -> None:
         key = effect.sequence
@@ -124,7 +124,7 @@ class DurableBatchAcks:
         return ack
 
     def send_soon(self) -> None:
-        """Send all open acks in the next tick, also those that could wait."""
+        """Send all open acks in the next tick, including deferred acks."""
         for journal_id in self._open:
             self._ack_for(journal_id)
 
@@ -162,7 +162,8 @@ class DurableBatchAcks:
             if len(payload) > INLINE_BYTES:
                 self._runtime.tasks.spawn(_send_large(route, payload))
             elif link.closed is None:
-                link.append(route, payload)  # even without credit: an ack is small, and makes room at the sender
+                # An ack is sent even without credit, because it is small and frees space at the sender.
+                link.append(route, payload)
         if ack.acked:
             link.flush_soonest()  # otherwise the ack would wait for the handlers of its messages
 
@@ -205,7 +206,7 @@ class WorkProgress:
         self._uncommitted: dict[tuple[int, int], SequenceKey] = {}  # dead letters, by row and number
 
     def report_attempts(self, stored: StoredSpan, first: int, last: int, attempts: int) -> None:
-        """The sender passes the count on to the next agent if this node is lost. Ignores other messages."""
+        """Report the attempts of work items, so that their sender can pass the count on if this node is lost."""
         if stored.is_reassignable:
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._acks.add_attempts(sequence, stored.producer_id, first, last, attempts)

@@ -27,11 +27,11 @@ from zmesh.messaging.protocol.frames import (
     trace_of,
 )
 
-MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
+MESSAGE_BYTES: Final = 64  # Each message counts this much against the inbox's limit, plus its payload.
 DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
 _PAYLOAD: Final = attrgetter("payload")
 
-MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``AgentLocator.may_send``
+MaySend = Callable[[str, int, int, str, bool], bool | None]  # the signature of ``AgentLocator.may_send``
 
 
 def size_of(batch: DurableBatch) -> int:
@@ -49,7 +49,7 @@ def as_records(batch: DurableBatch) -> DurableBatch:
     for span in batch.spans:
         starts.append(len(records))
         numbers = range(span.first, span.first + len(span.payloads))
-        records += map(  # a loop in C: this is on the path of every message
+        records += map(  # ``map`` loops in C, which matters because this runs for every message.
             DurableRecord if span.trace is None else partial(TracedDurableRecord, trace=span.trace),
             repeat(span.to_agent),
             repeat(span.priority),
@@ -71,10 +71,10 @@ def as_records(batch: DurableBatch) -> DurableBatch:
 def spans_of(
     batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
 ) -> Iterator[tuple[StoredSpan, int]]:
-    """Divide a batch into spans as they are stored, each with the number before it that the sender still has.
+    """Divide a batch into spans for storage. Each is yielded with its ``after`` number (see ``DurableSender``).
 
-    Messages that were sent together differ only in their numbers, senders, ids and payloads. The policy of the mesh
-    decides the same for all messages of a span, so that those which it refuses become dead letters at once.
+    Messages that were sent together differ only in their numbers, senders, ids and payloads. The mesh's policy either
+    allows or refuses all messages of a span, so that refused messages can become dead letters at once.
     """
     if batch.messages:
         yield from _join_records(batch, node_id, wall_ms, may_send, is_own=is_own)
@@ -95,13 +95,14 @@ def _stored_span(
 ) -> StoredSpan:
     origin = options.origin
     if origin and not is_own:
-        origin = node_id  # no peer speaks for another node
+        origin = node_id  # A peer may not claim to send on behalf of another node.
     return StoredSpan(
         span.to_agent,
         span.priority,
         span.first,
         span.first + len(span.payloads) - 1,
-        span.senders.copy(),  # the inbox shortens its lists, and those of a batch to this node belong to the outbox
+        # Copy the lists: the inbox shortens them, and in a batch to this node they belong to the outbox.
+        span.senders.copy(),
         span.message_type,
         span.message_id,
         span.timestamp,
@@ -144,7 +145,7 @@ def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
 def _join_records(
     batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool
 ) -> Iterator[tuple[StoredSpan, int]]:
-    """``spans_of`` for a batch of records."""
+    """Join the records of a batch into spans, with the same results as ``spans_of``."""
     span: StoredSpan | None = None
     before = room = ttl_ms = sender = 0
     is_refused = False
@@ -200,9 +201,9 @@ def _join_records(
 
 
 def _with_ids(span: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[StoredSpan, int]]:
-    """The span, if its messages have consecutive ids.
+    """Yield the span whole if its messages have consecutive ids, and otherwise one span per message.
 
-    Messages that were reassigned from another agent may not have them: then each gets a span of its own.
+    Messages that were reassigned from another agent may not have consecutive ids.
     """
     payloads = span.payloads or []
     span.payload_bytes = sum(map(len, payloads))

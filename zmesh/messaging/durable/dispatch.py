@@ -21,11 +21,11 @@ from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
 from zmesh.messaging.runtime import NodeRuntime
 
-STALLED_S: Final = 1.0  # a work item that takes longer holds up those behind it, so other agents may have them
-SILENCE_CHECKS: Final = 10  # of a handler within the time for which it may be silent
-MAX_CHECK_INTERVAL_S: Final = 10.0  # between two such checks
-MAX_ORIGINS: Final = 4096  # cached ones
-STEPS_PER_TICK: Final = 64  # spans that are handed out, or have ended; then the event loop serves sockets and timers
+STALLED_S: Final = 1.0  # If a work item takes longer than this, the items behind it may be reassigned.
+SILENCE_CHECKS: Final = 10  # Handlers are checked this many times per silence timeout.
+MAX_CHECK_INTERVAL_S: Final = 10.0  # the longest interval between those checks
+MAX_CACHED_ORIGINS: Final = 4096
+STEPS_PER_TICK: Final = 64  # After this many deliveries or outcomes, let the event loop serve sockets and timers.
 
 
 class OutcomeSink(Protocol):
@@ -64,16 +64,16 @@ class DispatchedSpan:
 
     def __init__(self, span: ReceivedSpan, last: int, stored: StoredSpan, attempt: int, counted: int) -> None:
         self.span = span
-        self.last = last  # of the messages that the handler may have now
+        self.last = last  # the last message that the handler may be given
         self.stored = stored
         self.opened: list[bytes] | None = None  # the decrypted payloads of sealed messages
-        self.attempt = attempt  # of the first message
+        self.attempt = attempt  # the attempt number of the first message
         self.counted = counted  # the last message whose attempt is counted
         self.next = span.first  # the first message that has not ended
-        self.reported = span.first  # like ``next``, as far as the state machine knows
+        self.reported = span.first  # the value of ``next`` that the state machine last saw
         self.error: str | None = None  # what the handler raised at ``next``
         self.is_busy = False  # the handler works on ``next``
-        self.origin: Origin | None = None  # of its messages
+        self.origin: Origin | None = None
         self.began_at = 0.0  # when the mailbox got the span, or the handler began with ``next``
         self.seen_at = 0.0  # when the handler began with ``next``, or last reported progress
         self.is_over = False  # the handler gets no more of this span
@@ -125,7 +125,7 @@ class InboxDispatcher:
         on_progress: Callable[[DispatchedSpan], None],
         silence_s: float,
     ) -> None:
-        """``on_progress`` gets the spans that were given to a mailbox, and those of which messages have ended.
+        """``on_progress`` is called with a span when a mailbox gets it, and whenever some of its messages have ended.
 
         A handler that shows no sign of work for ``silence_s`` is cancelled.
         """
@@ -138,9 +138,9 @@ class InboxDispatcher:
         self._credit = NoCredit()
         self._origins: dict[tuple[str, str], Origin] = {}  # by node and group
         self._to_deliver: deque[DispatchedSpan] = deque()
-        self._to_report: dict[int, DispatchedSpan] = {}  # to ``on_progress``
+        self._to_report: dict[int, DispatchedSpan] = {}  # spans that ``on_progress`` has yet to get
         self._is_scheduled = False
-        self._check_at = 0.0  # for silent handlers
+        self._check_at = 0.0  # when to check for silent handlers again
         self.closed = None  # this sink always takes outcomes
         self._sink = _as_outbox(self)
 
@@ -164,14 +164,14 @@ class InboxDispatcher:
         self._in_flight[delivery_id] = dispatched
         origin = self._origins.get((stored.sender_node, stored.group))
         if origin is None:
-            if len(self._origins) >= MAX_ORIGINS:
+            if len(self._origins) >= MAX_CACHED_ORIGINS:
                 self._origins.clear()  # most are probably names of groups
             origin = Origin(stored.sender_node, "", stored.group or None, on_progress=self._record_activity)
             self._origins[stored.sender_node, stored.group] = origin
         dispatched.origin = origin
         dispatched.began_at = self._runtime.clock()
         messages = dispatched.messages(origin, delivery_id, self._runtime.clock)
-        # The batch announces one message: those behind it follow only if the handler returns from it at once.
+        # The batch counts as one message, because further messages follow only if the handler returns at once.
         mailbox.deliver(Batch(messages, 1, self._credit, self._sink, 0, None, is_durable=True))
         self._to_report[delivery_id] = dispatched
 
@@ -180,7 +180,7 @@ class InboxDispatcher:
         return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
 
     def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
-        """The span of a sequence, if its handler has had one message for ``STALLED_S``, or not begun for so long."""
+        """Return a sequence's dispatched span if its current message has run, or waited to start, for ``STALLED_S``."""
         for delivery_id, dispatched in self._in_flight.items():
             if dispatched.span.sequence == sequence and delivery_id not in self._to_report:
                 return dispatched if now - dispatched.began_at >= STALLED_S else None
@@ -212,15 +212,15 @@ class InboxDispatcher:
             self._schedule()
 
     def _record_activity(self, delivery_id: int) -> None:
-        """A handler has called ``message.progress()``."""
+        """Restart the silence timeout of a handler that has called ``message.progress()``."""
         if (dispatched := self._in_flight.get(delivery_id)) is not None:
             dispatched.seen_at = self._runtime.clock()
 
     def handle_timeout(self, now: float) -> float:
         """Stop the handlers that have been silent for too long. Returns when to call this again.
 
-        The task of an agent that iterates is not cancelled. Its attempt fails all the same, as does that of a handler
-        which ignores its cancellation.
+        If an agent reads its messages by iteration, its task is not cancelled, but the attempt still fails. The same
+        applies to a handler that ignores its cancellation.
         """
         if now < self._check_at:
             return self._check_at if self._in_flight else inf

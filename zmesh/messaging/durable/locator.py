@@ -1,4 +1,4 @@
-"""The targets of work items, and ``AgentLocator``: the questions that durable messages ask about the mesh.
+"""The targets of work items, and ``AgentLocator``, through which durable messaging looks up agents and nodes.
 
 A *target* is what a message was sent to if any of several agents may handle it: a capability, or a queue of a group.
 The journal and the wire carry it as a JSON string.
@@ -28,7 +28,7 @@ Target = Capability | GroupQueue
 
 
 def encode_target(target: Target) -> str:
-    """The string that the journal stores."""
+    """Encode a target as the JSON string that the journal stores."""
     return msgspec.json.encode(target).decode()
 
 
@@ -45,7 +45,7 @@ def decode_target(encoded: str) -> Target:
 
 
 def may_overtake(encoded: str) -> bool:
-    """Whether messages to an encoded target may leave an agent that is present. A routing key binds them to it."""
+    """Whether a target's messages may be reassigned while their agent is present. A routing key forbids that."""
     target = decode_target(encoded)
     return isinstance(target, GroupQueue) or target.choice not in KEYED
 

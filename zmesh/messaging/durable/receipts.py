@@ -1,7 +1,7 @@
 """The progress behind the ``Receipt`` of a durable message: sent, acknowledged, and then handled or failed.
 
-Receipts exist only in the process that called ``send``. Those of a span share one ``SpanProgress``, and
-``DurableReceipts`` finds it when an ack arrives, also after the messages have got other numbers.
+Receipts exist only in the process that called ``send``. The receipts of a span share one ``SpanProgress``, and
+``DurableReceipts`` finds it when an ack arrives, even after the messages were renumbered.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.receipts import Receipt, message_failure
 from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
 
-SPARE: Final = 512  # spans without receipts, or agents without messages, that may collect before they are removed
-UNAWAITED_SPANS: Final = 16  # stored since the last call of ``Receipt.handled``; then receivers may defer outcomes
+SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate before they are pruned.
+# After this many spans without a call of ``Receipt.handled``, receivers may defer outcomes.
+UNAWAITED_SPANS: Final = 16
 HANDLED: Final = "handled"
 SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
@@ -33,18 +34,19 @@ class SpanProgress:
 
     def __init__(self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str) -> None:
         self.receipt_prefix = receipt_prefix
-        self.span = span  # where its messages were stored last
-        self.numbers = range(span.first, span.last + 1)  # that its receipts know
-        self.is_acked = False  # by the receiving node
+        self.span = span  # the messages' current position in the outbox
+        self.numbers = range(span.first, span.last + 1)  # the original numbers, which the receipts use
+        self.is_acked = False  # whether the receiving node has stored the span
         self._receipts = receipts
-        self._outcomes: dict[int, NetworkError | str] = {}  # "handled", or why a message was not
-        self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]  # by stage: futures, and their numbers
+        self._outcomes: dict[int, NetworkError | str] = {}  # "handled" or an error, by message number
+        # For each stage, this maps the waiting futures to their message numbers.
+        self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]
 
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
-        # Not strict: work items that are taken over have one future for all of them.
+        # The lengths may differ, because work items that were taken over share one future.
         for number, future in zip(self.numbers, futures, strict=False):
-            if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
+            if not future.done():  # The future of a cancelled sender is done already.
                 future.set_result(Receipt(self, number))
 
     def is_sent(self, _number: int) -> bool:
@@ -89,7 +91,7 @@ class SpanProgress:
     def reached(self, stage: int) -> None:
         """Wake all that wait for this stage, or for an earlier one."""
         if self.is_acked:
-            return  # nobody has begun to wait since
+            return  # Once the span is acknowledged, nobody waits for these stages.
         if stage == ACKED:
             self.is_acked = True
         for its_stage in range(stage + 1):
@@ -134,14 +136,14 @@ def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
 
 
 class TrackedRange:
-    """Messages of a span under the numbers that they have now. A span has several if parts of it were moved."""
+    """A range of a span's messages under their current numbers. Reassignment can split a span into several ranges."""
 
     __slots__ = ("first", "last", "moved_by", "progress")
 
     def __init__(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
         self.first = span.first
         self.last = span.last
-        self.moved_by = moved_by  # the difference between these numbers and those that the receipts know
+        self.moved_by = moved_by  # the current numbers minus the original numbers
         self.progress = ref(progress)
 
 
@@ -159,7 +161,7 @@ class DurableReceipts:
         """``is_out`` says whether a message (agent, priority, number) that is not acknowledged has left."""
         self.loop = loop
         self.is_out = is_out
-        self.leaving: dict[SentSpan, SpanProgress] = {}  # spans that have not left, and whose receipts wait for that
+        self.leaving: dict[SentSpan, SpanProgress] = {}  # unsent spans whose receipts wait for them to be sent
         self._tracked: dict[OutboxKey, list[TrackedRange]] = {}  # by sequence, in the order of their numbers
         self._count = 0
         self._prune_at = SPARE
@@ -192,7 +194,7 @@ class DurableReceipts:
             self._prune_at = 2 * self._count + SPARE
 
     def _find(self, span: SentSpan) -> Iterator[tuple[TrackedRange, SpanProgress]]:
-        """The progress of these messages, as far as their receipts are in use."""
+        """Yield the tracked ranges that overlap a span, with their progress, if their receipts are still in use."""
         ranges = self._tracked.get(span.sequence, [])
         for at in range(max(0, bisect_right(ranges, span.first, key=_FIRST) - 1), len(ranges)):
             tracked = ranges[at]
@@ -203,7 +205,7 @@ class DurableReceipts:
                 yield tracked, progress
 
     def move(self, before: SentSpan, span: SentSpan) -> None:
-        """Track messages that have got other numbers. ``before`` may be a part of a span that was stored."""
+        """Track messages under their new numbers. ``before`` may be only a part of the original span."""
         for tracked, progress in list(self._find(before)):
             if self.leaving.pop(progress.span, None) is not None:
                 self.leaving[span] = progress
@@ -211,7 +213,7 @@ class DurableReceipts:
             self._track(span, tracked.moved_by + span.last - before.last, progress)
 
     def forget(self, span: SentSpan) -> None:
-        """Stop tracking messages under these numbers, which are the last of their span: they were moved."""
+        """Stop tracking the tail of a span under its old numbers, after it was moved."""
         for tracked, _ in self._find(span):
             tracked.last = span.first - 1
 

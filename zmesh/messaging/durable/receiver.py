@@ -45,8 +45,8 @@ from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
 
-SLOTS: Final = 256  # sequences that one agent's handlers may work on at once
-MAX_OUTCOMES: Final = 10_000  # messages that were reassigned or replayed, and whose outcome is remembered
+SLOTS: Final = 256  # One agent may handle this many sequences at once.
+MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
 Checked = list[tuple[SequenceKey, int | None]]  # results of ``DurableReceiver.first_new``
@@ -88,7 +88,7 @@ class Deduplicator:
         self._locator = locator
         self._acks = acks
         self._progress = progress
-        self._conflicts: dict[SequenceKey, int] = {}  # from which number on the sender must renumber
+        self._conflicts: dict[SequenceKey, int] = {}  # the first conflicting number of each sequence
 
     def check(self, node_id: str, batch: DurableBatch) -> tuple[Checked, list[StoredSpan]]:
         """The results of ``first_new`` that are to be acknowledged after the commit, and the messages that are new."""
@@ -117,7 +117,7 @@ class Deduplicator:
     def _is_in_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
         """Whether a span must wait for new numbers, because its sender has forgotten that it has used these."""
         if sequence in self._conflicts and after >= self._conflicts[sequence]:
-            return True  # it follows such a span
+            return True  # The span follows a conflicting span.
         self._conflicts.pop(sequence, None)
         last = stored.follows
         if stored.first > last:
@@ -164,7 +164,7 @@ class DurableInbox:
         self._on_room = on_room
         self._attempts = attempts
         self.table = InboxTable(journal)
-        # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
+        # The seed differs for each start of a node, but is the same when a simulation is repeated.
         rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
         self.machine = DurableReceiver(rng, attempts)
         self.spans = InboxSpans(self.table, self.machine)
@@ -175,13 +175,14 @@ class DurableInbox:
         self.work = ReceivedWork(
             runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
         )
-        self.held_bytes = 0  # of messages that have not ended, or are being stored
+        self.held_bytes = 0  # the size of the messages that are being stored, or have not ended
         self.store_error = ""  # why the last messages could not be stored; empty if they were
-        # By id, for messages whose number does not reveal it: the agent that handled each, or 0 if it was passed on.
+        # Maps the id of a reassigned or replayed message to the agent that handled it, or to 0 if it was passed on.
         self.outcomes: dict[str, int] = {}
         self._storing = 0  # batches that the journal has not committed yet
-        self._has_ended_at_last_attempt = False  # a message has, and its deletion may not be submitted yet
-        self._refused_on_arrival: dict[int, None] = {}  # rows, until they have ended in the same tick
+        # A message has ended on its last attempt, and its deletion may not have been submitted yet.
+        self._has_ended_at_last_attempt = False
+        self._refused_on_arrival: dict[int, None] = {}  # the rows of refused spans, which end within the same tick
         self._is_leaving = False
         self._restored = self.table.load_now()
 
@@ -214,13 +215,13 @@ class DurableInbox:
             self._progress.report_attempts(stored, number, number, attempt - 1)
 
     def flush(self) -> None:
-        """Write everything, because the node leaves. Attempts that this has interrupted do not count."""
+        """Write everything, because the node is leaving. Attempts that the shutdown interrupted are not counted."""
         for stored, number, attempt in self._interrupted():
             self._updates.count(stored, number, attempt - 1)
         self._updates.flush()
 
     def _interrupted(self) -> Iterator[tuple[StoredSpan, int, int]]:
-        """The messages that mailboxes or handlers have: span, number and the attempt that was counted."""
+        """Yield (span, number, counted attempt) for each message that a mailbox or a handler still has."""
         for dispatched in self._dispatcher.unfinished():
             for number in range(dispatched.next, dispatched.last + 1):
                 if (attempt := dispatched.stored.attempts.get(number, 0)) > 0:
@@ -273,13 +274,14 @@ class DurableInbox:
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
         admitted = [self._admit(received_span(stored, now, wall_ms), now) for stored in fresh]
         deliveries = self.machine.stored(now, admitted)
-        self._apply(self.machine.answers(checked))  # first: the sender waits for the ack, and handlers may take long
+        # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
+        self._apply(self.machine.answers(checked))
         if fresh and not self._storing:
             self._acks.send_open()
         self._apply(deliveries)
 
     def _admit(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
-        """Let a span that is refused end at once, as if it expired: it must not wait for an agent, and take room."""
+        """Expire a refused span immediately, so that it does not take up space while waiting for its agent."""
         if self._runtime.access.enforced is not None and self._permitted(span) == (span, False):
             self._refused_on_arrival[span.row] = None
             return span._replace(expires_at=now)
@@ -310,7 +312,7 @@ class DurableInbox:
         self._apply(self.machine.give_away(self._runtime.clock(), sequence, frozenset(spans)))
 
     def handle_timeout(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Run the timers that are due. Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._apply(self.machine.handle_timeout(now))
@@ -349,7 +351,8 @@ class DurableInbox:
         """The slow path: commit the attempt and read the payloads before the handler starts."""
         span = effect.span
         if self._has_ended_at_last_attempt:
-            await self._updates.written()  # or that message would be a dead letter if this one kills the process
+            # Delete the finished message first, or it would become a dead letter if this span killed the process.
+            await self._updates.written()
             self._has_ended_at_last_attempt = False
         self._progress.report_attempts(stored, counted.first, counted.last, effect.attempt)
         counting = self._updates.count_first(stored, counted, effect.attempt)
@@ -365,7 +368,7 @@ class DurableInbox:
             self._drop(span, LossCause.DAMAGED, "the message is corrupt in the receiver's journal (checksum mismatch)")
 
     def _dispatch(self, dispatched: DispatchedSpan) -> None:
-        """Give messages to their agent. Sealed ones, which share one sender, stay encrypted in the journal."""
+        """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""
         stored = dispatched.stored
         if stored.message_type >= SEALED:
             node_id = stored.from_node or self._runtime.node_id
@@ -396,9 +399,10 @@ class DurableInbox:
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _permitted(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
-        """The first messages of a span for which the policy decides the same, and that decision."""
+        """Return the longest prefix of a span that gets a single policy decision, and that decision."""
         stored = self.spans.by_row[span.row]
-        if stored.origin:  # its senders are agents of a node that is away, and no node may use another's agent ids
+        if stored.origin:
+            # The work was taken over from an absent node. Discard sender ids that belong to any other node.
             stored.senders = [
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
@@ -555,7 +559,7 @@ class DurableInbox:
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------
 
     def _has_moved(self, stored: StoredSpan) -> bool:
-        """Whether messages had other numbers first, which their ids name, or were replayed."""
+        """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""
         if stored.message_id in self.outcomes:
             return True
         own = f":{stored.to_agent:x}:{stored.priority}:{stored.first:x}"
@@ -588,7 +592,7 @@ class DurableInbox:
         return any(self._dispatcher.unfinished())
 
     def held_up(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
-        """Where messages wait for an agent that shows no sign of work: the agent, its message's id, and how long."""
+        """Yield (agent, message id, seconds of silence) for each silent agent that has messages waiting."""
         for dispatched in self._dispatcher.unfinished():
             span = dispatched.span
             silent_s = now - max(dispatched.began_at, dispatched.seen_at)

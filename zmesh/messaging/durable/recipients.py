@@ -39,16 +39,16 @@ from zmesh.security.policy.rules import Act
 MS: Final = 1000
 SEEN_MS: Final = 3_600_000  # how often the journal records that a member is still present
 TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
-ANNOUNCING_S: Final = 30.0  # for the record of a node to list an agent that it has reported as a member
-MAX_MEMBERS: Final = 10_000  # of one group or queue; each gets a copy
+ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear in its node's record
+MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
 
 
 class LocalMember(Protocol):
     """The part of an ``Agent`` that is used here."""
 
     agent_id: int
-    queues: dict[str, str]  # the queue that it is in, by group
-    is_lasting: bool  # its program has chosen its id
+    queues: dict[str, str]  # maps each group to the queue that the agent has joined
+    is_lasting: bool  # The program chose the agent's id, so the id survives a restart.
 
 
 class Recipients:
@@ -69,7 +69,7 @@ class Recipients:
         agents: Mapping[int, LocalMember],
         absence_s: float,
     ) -> None:
-        """``agents`` are those of this node. ``absence_s`` is how long an absent member still gets messages."""
+        """``agents`` are this node's agents. ``absence_s`` is how long an absent member still gets messages."""
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
@@ -78,16 +78,18 @@ class Recipients:
         self._durable = durable
         self._agents = agents
         self._absence_s = absence_s
-        self._members: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}  # by group or pattern, and queue or ""
+        # The keys are (group or pattern, queue). The queue is "" for ordinary members.
+        self._members: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}
         self._matching: dict[str, list[tuple[str, str]]] = {}  # a cache: the keys of ``_members`` that match a group
-        # by agent id: the node of a member that the registry does not list yet, and until when to wait for that
+        # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
         # The agents of this node that stay members of their queues after they are closed.
         self._kept: dict[int, ReportedMember] = {}
-        self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}  # by node: the link it was asked over, and its answer
+        # Maps each node that was asked for its members to the link used, and an event that its answer sets.
+        self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
-        self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were checked by an earlier policy
+        self._outdated: dict[str, None] = {}  # nodes that must be asked again, because the policy has changed
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
         plane.dispatcher.register_control(MembersReport, self._receive_members)
@@ -155,7 +157,9 @@ class Recipients:
         if not group:
             return access.may_send(node_id, from_agent, to_agent)
         if access.enforced is not None and not self._is_member(to_agent, group):
-            return None  # otherwise a publisher could send to any agent. This agent may join soon
+            # Allowing this would let a publisher send to any agent. The answer is open, because the agent may join
+            # soon.
+            return None
         if node_id != self._runtime.node_id and not access.may_here(Act.SUBSCRIBE, group, to_agent):
             return False
         if not is_sealed and not access.may_publish_unsealed(node_id, group):
@@ -228,7 +232,7 @@ class Recipients:
     def _sealed(
         self, from_agent: int, group: str, copies: Iterable[MemberCopy], data: bytes
     ) -> Iterator[tuple[MemberCopy, bytes]]:
-        """Each copy, sealed for its member's node. It counts as lost if that node is forgotten or revoked."""
+        """Yield each copy, sealed for its member's node. A copy for a forgotten or revoked node is recorded as lost."""
         if (sealer := self._runtime.sealer) is None:
             raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         for copy in copies:
@@ -264,7 +268,7 @@ class Recipients:
                 yield MemberCopy(chosen, target=encode_target(queue))
 
     def may_hear(self, agent_id: int, group: str) -> bool:
-        """Whether the policy still lets the agent hear this group. An absent one may: it was checked when it joined."""
+        """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
         return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
 
@@ -334,13 +338,13 @@ class Recipients:
                 if age_ms > SEEN_MS:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
             elif age_ms > self._absence_s * MS + SEEN_MS or (
-                not member.has_fixed_id and self._node_of_member(agent_id) is None  # one that is cut off may return
+                not member.has_fixed_id and self._node_of_member(agent_id) is None  # A disconnected member may return.
             ):
                 self._remove(key, agent_id)
         return self._members.get(key, {})
 
     def _node_of_member(self, agent_id: int) -> str | None:
-        """A member is reported over the link, which can be quicker than the gossip that announces the agent."""
+        """Return a member's node, even if the report over the link has arrived before the gossip about the agent."""
         node_id, until = self._unlisted.get(agent_id, (None, 0.0))
         is_awaited = node_id is not None and self._runtime.clock() < until and self.is_up(node_id)
         return self.home_of(agent_id) or (node_id if is_awaited else None)
@@ -351,7 +355,7 @@ class Recipients:
             key = one.group, one.queue
             if not one.is_present or key not in self._members or one.agent_id not in self._members[key]:
                 for other in [other for other in self._members if other[0] == one.group]:
-                    self._remove(other, one.agent_id)  # an agent is in a group once: plainly, or in one queue
+                    self._remove(other, one.agent_id)  # An agent is in a group either directly or through one queue.
                 if one.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
                     self._put(key, StoredGroupMember(one.agent_id, now_ms, one.has_fixed_id))
 
@@ -380,7 +384,7 @@ class Recipients:
         await self._wait_for_members(record.node_id for record in self._registry.records_up() if not record.client)
 
     async def _wait_for_members(self, nodes: Iterable[str]) -> None:
-        """Wait until these nodes have reported which of their agents are in groups. They report changes unasked."""
+        """Wait until these nodes have reported which of their agents are in groups. They then report each change."""
         answers = [self._ask(node_id) for node_id in nodes]
         waits = [answer for answer in answers if answer is not None and not answer.is_set()]
         if not waits:
@@ -447,7 +451,7 @@ class Recipients:
                 await asyncio.gather(*flushes, return_exceptions=True)
 
     async def keep_membership(self, agent: LocalMember, group: str, queue: str) -> None:
-        """If the agent is lasting, let it count as absent from its queue when it is closed, and not as having left."""
+        """Keep an agent with a fixed id in its queue after it is closed, as an absent member."""
         self._kept.pop(agent.agent_id, None)
         if agent.is_lasting:
             self._kept[agent.agent_id] = ReportedMember(group, agent.agent_id, queue, True)

@@ -36,7 +36,7 @@ from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAc
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 
-MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # a node that claims a higher number would leave a sequence too few
+MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
 
 
 def new_producer_id() -> int:
@@ -53,11 +53,12 @@ class SubmittedSpan:
     def __init__(self, stored: StoredSpan, ttl_ms: int, replaces: SentSpan | None = None) -> None:
         self.stored = stored
         self.ttl_ms = ttl_ms
-        self.replaces = replaces  # of reassigned work items: the span of another agent that they were in
-        self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)  # of that
+        self.replaces = replaces  # For reassigned work items, this is their span at the previous agent.
+        # This is the part of the replaced span that is being reassigned.
+        self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)
         self.futures: list[asyncio.Future[Receipt]] = []
         self.room = SPAN_BYTES
-        self.prefix = ""  # of the ids that the messages get with their numbers
+        self.prefix = ""  # the common prefix of the messages' ids
 
 
 class DurableOutbox:
@@ -101,9 +102,9 @@ class DurableOutbox:
         self._receipts = self._shipper.receipts
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self._producer_id)
-        self._submitted: list[SubmittedSpan] = []  # in this tick
-        self._open: dict[OutboxKey, SubmittedSpan] = {}  # the last of them for each sequence
-        # By agent: its last span, if ``append`` may extend it, with the priority and the type as callers pass them.
+        self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
+        self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
+        # Maps each agent to the span that ``append`` may extend, with the span's priority and type as enum members.
         self._extendable: dict[int, tuple[SubmittedSpan, MessagePriority, MessageType]] = {}
         self._ack_arrived = asyncio.Event()
         self._restored = self.table.load_now()
@@ -122,7 +123,7 @@ class DurableOutbox:
         self.mesh_changed()
 
     async def drain_and_transfer(self) -> None:
-        """Before this node leaves, wait until the members of queues that are present have the work that waits here."""
+        """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
         members = self._work.lift_prefetch_limits()
         while any(
             self._locator.reachability(agent_id) is Reachability.PRESENT and not self.machine.is_all_acked(agent_id)
@@ -245,7 +246,7 @@ class DurableOutbox:
         return future
 
     def check_room(self, size: int) -> None:
-        """Raises ``JournalError`` if the limit leaves no room for so many bytes."""
+        """Raises ``JournalError`` if the limit leaves no room for ``size`` more bytes."""
         if self.held_bytes + size > self._limit_bytes:
             raise JournalError(
                 f"the durable outbox is full ({self.held_bytes} bytes undelivered, durable_limit_bytes is "
@@ -304,7 +305,7 @@ class DurableOutbox:
             self._committed(submitted, error)
 
     def _number(self, span: SubmittedSpan) -> None:
-        """Give the messages of a span the next numbers of their sequence, and ids unless they have some."""
+        """Give a span's messages the next numbers of their sequence, and ids if they have none yet."""
         stored = span.stored
         payloads = stored.payloads or []
         sequence = stored.to_agent, stored.priority
@@ -317,7 +318,7 @@ class DurableOutbox:
         if stored.target:
             stored.node = self._locator.home_of(stored.to_agent) or ""
         if self._locator.lacks_producer_ids(stored.to_agent):
-            source = self._journal_id[:6].hex()  # by which earlier versions find a message
+            source = self._journal_id[:6].hex()  # Earlier versions look up a message by this prefix.
         else:
             source = f"{self._producer_id:012x}"
         span.prefix = f"{source}:{stored.to_agent:x}:{stored.priority}:"
@@ -327,7 +328,7 @@ class DurableOutbox:
         """Ship the spans of a transaction, and wake their senders."""
         work = [each for each in submitted if each.stored.target]
         for each in work:
-            if each.replaces is None:  # ``WorkQueue.end_reassignment`` does this for the others
+            if each.replaces is None:  # For reassigned spans, ``WorkQueue.end_reassignment`` does this.
                 self._backlog.unreserve(each.stored.to_agent, len(each.stored.senders))
         if error is not None:
             self._fail(submitted, error)
@@ -335,10 +336,11 @@ class DurableOutbox:
         now = self._runtime.clock()
         new, accepted = self._track(submitted, now)
         for agent_id in dict.fromkeys(each.stored.to_agent for each in work):
-            self._shipper.limit_prefetch(agent_id)  # before the spans leave
+            self._shipper.limit_prefetch(agent_id)  # The limit must be set before the spans are sent.
         self._shipper.locate_new(span.to_agent for span, _, _ in new)
         self._shipper.apply(self.machine.append(now, new), sends_now=True)
-        for each, progress in accepted:  # only now, so that the batches leave before the senders continue
+        # Give out the receipts last, so that the batches leave before the senders continue.
+        for each, progress in accepted:
             progress.give_receipts(each.futures)
         if work:  # an agent may have been lost since it was chosen
             chosen = dict.fromkeys((each.stored.to_agent, each.stored.target) for each in work)
@@ -347,7 +349,7 @@ class DurableOutbox:
     def _track(
         self, committed: list[SubmittedSpan], now: float
     ) -> tuple[list[tuple[SentSpan, int, float | None]], list[tuple[SubmittedSpan, SpanProgress]]]:
-        """Keep committed spans in memory. Returns them as the machine takes them, and those that get new receipts."""
+        """Keep committed spans in memory. Returns the state machine's input, and the spans that need new receipts."""
         wall_ms = self._runtime.wall_ms()
         new = []
         accepted = []
@@ -413,7 +415,7 @@ class DurableOutbox:
         self._work.report_moved_away()
 
     def handle_timeout(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Expire messages, check the links, and reassign work if that is due. Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._shipper.apply(self.machine.handle_timeout(now))
@@ -445,7 +447,8 @@ class DurableOutbox:
         now = self._runtime.clock()
         assignee = node_id if self._locator.supports_reassignment(node_id) else ""
         for each in ack.acked:
-            # From a node without producer ids, or to a process whose memory was restored from a snapshot.
+            # An ack for an unsent number reveals a conflict. That happens if the receiver has no producer ids, or if
+            # this process's memory was restored from a snapshot.
             if not self._was_sent(node_id, each.to_agent, each.priority, each.last):
                 self._renumberer.resolve_conflict(node_id, each.to_agent, each.priority, 0, each.last)
         if ack.acked or ack.duplicates:
@@ -465,7 +468,7 @@ class DurableOutbox:
                 self._shipper.apply(self.machine.gap(now, node_id, gap.to_agent, gap.priority, gap.last), assignee)
 
     def _was_sent(self, node_id: str, to_agent: int, priority: int, number: int) -> bool:
-        """False if the number is beyond all that this node has sent of a sequence that goes to ``node_id``."""
+        """Return False only if the sequence goes to ``node_id``, and has not been sent up to this number."""
         max_sent = self.machine.max_sent_to(node_id, to_agent, priority)
         return max_sent is None or number <= max_sent
 
@@ -521,7 +524,7 @@ _ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", 
 
 
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:
-    """A dead letter as it is sent to another agent. Raises ``UsageError`` for one that is sealed."""
+    """Convert a dead letter into a span for another agent. Raises ``UsageError`` if the message is sealed."""
     if letter.message_type >= SEALED:
         raise UsageError(
             f"message {letter.message_id} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it"
@@ -545,7 +548,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
 
 
 def unsent_span(letter: StoredSpan) -> StoredSpan:
-    """A dead letter of ``InboxTable.dead_letter_unsent`` as it is sent."""
+    """Convert a dead letter from ``InboxTable.dead_letter_unsent`` into a span for the outbox."""
     return msgspec.structs.replace(letter, from_node="", node="")
 
 
@@ -557,7 +560,7 @@ class Renumberer:
 
     That happens after this node's disk was rolled back, to a backup for example: the journal has forgotten numbers that
     it had used. The receiver reports the conflict. The sequence is then paused, its spans move behind the receiver's
-    last number in one transaction, and it is sent again. Ids and order stay.
+    last number in one transaction, and it is sent again. The messages keep their ids and their order.
     """
 
     def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, shipper: Shipper, producer_id: int) -> None:
@@ -568,7 +571,7 @@ class Renumberer:
         self._machine = shipper.machine
         self._producer_id = producer_id
         self._conflicts: dict[OutboxKey, tuple[int, int]] = {}  # the first and the last number that the receiver has
-        self.is_running = False  # nothing else may get numbers
+        self.is_running = False  # While this is set, no other messages may be numbered.
         self._waiter: Callable[[], None] | None = None
 
     def call_when_done(self, waiter: Callable[[], None]) -> None:
@@ -576,7 +579,7 @@ class Renumberer:
         self._waiter = waiter
 
     def resolve_conflict(self, node_id: str, to_agent: int, priority: int, first: int, last: int) -> None:
-        """A node has other messages under the numbers from ``first`` to ``last``. Raises ``ProtocolViolation``."""
+        """Renumber a sequence whose numbers ``first`` to ``last`` are taken at a node. Raises ``ProtocolViolation``."""
         if last > MAX_CONFLICT:
             raise ProtocolViolation(
                 "impossible_kept",
@@ -587,7 +590,8 @@ class Renumberer:
         if sequence in self._conflicts:
             return
         span = next((span for span in self._machine.spans_of(*sequence) if span.last >= first), None)
-        if span is None or span.first > last:  # they are gone meanwhile, but the node has ignored those behind them
+        if span is None or span.first > last:
+            # The conflicting spans are gone. Resend the later spans, which the node has ignored.
             self._set_paused(sequence, is_paused=False)
             return
         reason = (
@@ -617,12 +621,14 @@ class Renumberer:
     async def _renumber(self, sequence: OutboxKey) -> None:
         self.is_running = True
         try:
-            await read_payloads(self._table, [])  # a barrier: all that has numbers already is committed after it
+            # An empty read is a barrier: when it returns, every message that has a number is committed.
+            await read_payloads(self._table, [])
             moved = self._with_new_numbers(sequence)
             rows = {self._spans.stored[span].row: stored for span, stored in moved.items()}
 
             def committed(done: Done[None], _: None, error: Exception | None) -> None:
-                if error is None:  # at once: a reader that misses the old rows before this takes them for damaged
+                if error is None:
+                    # Update the memory immediately, or a reader would miss the old rows and report them as damaged.
                     self._replace(sequence, moved)
                 done(None, error)
 

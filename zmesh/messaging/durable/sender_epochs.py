@@ -1,8 +1,8 @@
 """Which process of a sender has numbered which durable messages of a sequence.
 
-A sender whose disk was rolled back uses numbers again that its receivers have seen, and cannot know that. So each of
-its processes draws a random **producer id**, as in Kafka. A message is a duplicate only if the receiver has had its
-number from the same producer. The journal's rows call it an epoch.
+A sender whose disk was rolled back unknowingly reuses numbers that its receivers have seen. So each of its processes
+draws a random **producer id**, as in Kafka. A message is a duplicate only if the receiver has had its number from the
+same producer. The journal's rows call a producer id an epoch.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from typing import Final
 
 UNKNOWN: Final = 0  # the producer id of messages that an earlier version has numbered, or stored
 FORGOTTEN: Final = -1  # the producer id of numbers that are older than all that is remembered
-SPARE_PRODUCERS: Final = 32  # remembered beyond those that the sender has messages of, in case its disk is rolled back
+# This many producers are remembered after the sender has deleted their messages, in case its disk is rolled back.
+SPARE_PRODUCERS: Final = 32
 _AFTER: Final = itemgetter(1)
 
 
 class ProducerHistory:
-    """The producers of one sequence. ``starts`` has each id with the number after which it begins, ascending."""
+    """The producers of one sequence. ``starts`` lists (producer id, number before its first message), in order."""
 
     __slots__ = ("starts",)
 
@@ -40,7 +41,7 @@ class ProducerHistory:
             return False
         elif after:
             starts.append((UNKNOWN, 0))
-        del starts[bisect_left(starts, after, key=_AFTER) :]  # their messages could not be stored
+        del starts[bisect_left(starts, after, key=_AFTER) :]  # Drop producers whose messages could not be stored.
         if not starts or starts[-1][0] != producer_id:
             starts.append((producer_id, after))
         del starts[: max(0, bisect_left(starts, oldest, key=_AFTER) - 1 - SPARE_PRODUCERS)]

@@ -71,8 +71,9 @@ from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.policy.rules import Act
 
 INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
-RETRY_S: Final = 5.0  # between two attempts to open the journal
-FULL_S: Final = 5.0  # an inbox counts as full for so long after a batch had to wait: a busy one fills again at once
+RETRY_S: Final = 5.0  # the interval between attempts to open the journal
+# The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
+FULL_S: Final = 5.0
 
 
 class MemberCopy(NamedTuple):
@@ -128,12 +129,12 @@ class DurableMessages:
         self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
         self._opening = asyncio.Lock()
         self._is_closed = False
-        # the arguments of the last ``send``, then its type and priority as plain numbers
+        # This caches the validated arguments of the last ``send``, followed by its type and priority as integers.
         self._checked: tuple[Any, ...] = (object(),)
-        self._agents: dict[int, None] = {}  # of this node
+        self._agents: dict[int, None] = {}  # this node's agents
         self._pending = PendingBatches()
         self._full_at = 0.0  # when a batch last found the inbox full
-        self._is_taking_pending = False  # in the next tick of the event loop
+        self._is_taking_pending = False  # whether ``_take_pending`` runs in the next tick
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
         runtime.timers.add(self._tick)
@@ -157,7 +158,7 @@ class DurableMessages:
         """
         while self.outbox is None and not self._is_closed:
             await asyncio.sleep(RETRY_S)
-            with suppress(JournalError, NotJoined):  # it was reported; or the node has left meanwhile
+            with suppress(JournalError, NotJoined):  # The failure was already reported, or the node has left.
                 await self._open()
 
     async def _open(self) -> tuple[DurableOutbox, DurableInbox]:
@@ -229,7 +230,7 @@ class DurableMessages:
                     await self.outbox.drain_and_transfer()
 
     def stop_delivering(self) -> None:
-        """Handlers are about to be stopped, which is no fault of their messages."""
+        """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
         if self.inbox is not None:
             self.inbox.leave()
 
@@ -267,7 +268,7 @@ class DurableMessages:
         *,
         is_sealed: bool = False,
     ) -> Awaitable[Receipt]:
-        """Store a message. The result can be awaited until it is on the disk. Raises ``JournalError``, ``UsageError``.
+        """Store a message. Await the result for its commit. Raises ``JournalError``, ``UsageError``.
 
         With a ``capability``, another agent that has it gets the message if ``to_agent`` is lost.
 
@@ -357,7 +358,7 @@ class DurableMessages:
         priority: int,
         encoding: Encoding = Encoding.BYTES,
     ) -> Awaitable[None]:
-        """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
+        """Store a member's copy as a dead letter, because the policy no longer lets the member receive the group."""
         if self.inbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         runtime = self._runtime
@@ -465,7 +466,8 @@ class DurableMessages:
             self.outbox.receive_ack(self._runtime.node_id, ack)
 
     def _receive_own_batch(self, batch: DurableBatch) -> None:
-        self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))  # it holds no credit
+        # A local batch holds no credit, so there is nothing to release.
+        self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))
 
     def _receive_batch(self, arrived: PendingBatch) -> None:
         if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
@@ -532,7 +534,8 @@ class DurableMessages:
         sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
         inbox.record_outcome([letter.message_id for letter in found], 0)
-        await inbox.purge(numbers)  # if the process ends before, the other agent may get them twice, under the same ids
+        # After a crash before this purge, the other agent may get the messages twice, with the same ids.
+        await inbox.purge(numbers)
         return len(found)
 
     async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
@@ -581,9 +584,9 @@ class DurableMessages:
             return _waits_at_receiver(*found)
         if state is not None:
             return report_with(state, "delivered to the agent's node; this journal keeps a copy until it is handled")
-        past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
+        past = self._report_ended(inbox, message_id)  # Do this before awaiting, while no more messages can end.
         store_error = INBOX_FULL if self._pending else inbox.store_error
-        # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
+        # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return _dead_letter_of(letters, message_id) or past or self._report_store_error(message_id, store_error)
@@ -634,8 +637,8 @@ class PendingBatch(NamedTuple):
 
     node_id: str
     batch: DurableBatch
-    release: Callable[[], None]  # gives its credit back
-    session: object  # the one that it arrived over
+    release: Callable[[], None]  # returns the batch's credit to its sender
+    session: object  # the session over which the batch arrived
 
 
 class PendingBatches:
@@ -697,7 +700,7 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
     if connection.isolation_level is None and not connection.in_transaction:
         raise UsageError("once() needs an open transaction: execute BEGIN first, or do not use isolation_level=None")
     if not connection.in_transaction:
-        connection.execute("BEGIN IMMEDIATE")  # else it fails if another process writes to the file too
+        connection.execute("BEGIN IMMEDIATE")  # A deferred transaction can fail if another process writes too.
     connection.execute(_TABLE)
     added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (message.message_id,))
     return added.rowcount == 1
@@ -754,7 +757,8 @@ class StoredDeadLetters:
         if to is not None:
             return self._resend_dead_letters(numbers, to)
         found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(numbers, done))
-        unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))  # only these are left
+        # Only the dead letters that were never sent are left now.
+        unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
         if unsent:
             self._send(list(map(unsent_span, unsent)), numbers)
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(unsent))
@@ -834,7 +838,7 @@ class StoredDeadLetters:
 
 
 def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
-    """The report on a message from the journal of a stopped node. Blocks. Raises ``JournalError``, also if it runs."""
+    """Report on a message from a stopped node's journal. Blocks. Raises ``JournalError``, as for a running node."""
     if not path.exists():
         raise JournalError(f"no journal at {path}")
     journal = Journal(path, MESSAGES_FILE)

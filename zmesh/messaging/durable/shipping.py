@@ -42,9 +42,9 @@ class DurableBatchQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[SendDurableBatch] = deque()
-        self.unsent: tuple[Route, bytes] | None = None  # the batch before them, which is encoded already
-        self.link: Outbox | None = None  # over which the last batch was sent
-        self.times_forgotten = 0  # of that link, at that time
+        self.unsent: tuple[Route, bytes] | None = None  # an encoded batch that goes before ``waiting``
+        self.link: Outbox | None = None  # the link over which the last batch was sent
+        self.times_forgotten = 0  # that link's ``times_forgotten`` when the batch was sent
         self.is_busy = False
 
     @property
@@ -86,9 +86,9 @@ class Shipper:
         self.machine = DurableSender(self.backlog.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
         self._queues: dict[str, DurableBatchQueue] = {}  # by node
-        # By the agent, priority and last number of a damaged span: the number before that span.
+        # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
-        self._prune_at = SPARE  # agents known to the machine, before idle ones are forgotten
+        self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Shipper:
             is_for_queue = is_queue(stored.target)
             self.backlog.remove(span, stored.target, is_queue=is_for_queue)
             if is_for_queue and span.to_agent not in self.backlog.queue_members:
-                self._runtime.loop.call_soon(self.limit_prefetch, span.to_agent)  # which lifts the limit
+                self._runtime.loop.call_soon(self.limit_prefetch, span.to_agent)  # This lifts the agent's limit.
         return stored
 
     def oldest(self, to_agent: int, priority: int) -> int:
@@ -116,7 +116,7 @@ class Shipper:
         return next((span.first for span in self.machine.spans_of(to_agent, priority)), 0)
 
     def limit_prefetch(self, agent_id: int) -> None:
-        """Give the machine the present limit of how many messages an agent gets in advance."""
+        """Pass an agent's current prefetch limit to the state machine."""
         self.apply(self.machine.limit(self._runtime.clock(), agent_id, self.backlog.prefetch_room(agent_id)))
 
     # -- where agents are ----------------------------------------------------------------------------------------------
@@ -160,8 +160,9 @@ class Shipper:
     def apply(self, effects: Iterable[SenderEffect], assignee: str = "", *, sends_now: bool = False) -> None:
         """Carry out the machine's effects.
 
-        ``assignee`` is the node whose ack has caused them, if it supports reassignment. Work items then stay here.
-        Batches leave in the next tick, unless the caller ``sends_now``, which may give the machine further inputs.
+        ``assignee`` is the node whose ack caused the effects, if that node supports reassignment. Acknowledged work
+        items then stay in the outbox. Batches are sent in the next tick, or immediately with ``sends_now``, which may
+        give the machine further inputs.
         """
         self._runtime.timers.wake()
         ready = {}
@@ -217,7 +218,7 @@ class Shipper:
     # -- sending batches -----------------------------------------------------------------------------------------------
 
     def _enqueue(self, effect: SendDurableBatch) -> DurableBatchQueue | None:
-        """Returns the node's queue if it was idle, and so needs a call of ``_send_ready``."""
+        """Queue a batch. Returns the node's queue if it was idle, in which case ``_send_ready`` must be called."""
         queue = self._queues.get(effect.node_id)
         if queue is None:
             queue = self._queues[effect.node_id] = DurableBatchQueue()
@@ -266,7 +267,7 @@ class Shipper:
             return None
         link = self._link_to(node_id)
         if queue.is_lost or (queue.link is not None and queue.link is not link):
-            self._link_lost(node_id, queue)  # all that left over the old link is sent again, and this batch too
+            self._link_lost(node_id, queue)  # This resends everything from the old link, and this batch.
             return None
         queue.link = link
         queue.times_forgotten = link.times_forgotten
@@ -294,11 +295,11 @@ class Shipper:
                 self._link_lost(node_id, queue)
 
     def _build_batch(self, effect: SendDurableBatch, payloads: Payloads) -> DurableBatch | None:
-        """Returns None if all messages of the batch are acknowledged by now, or have expired."""
+        """Build a batch for the wire. Returns None if all its messages have been acknowledged or have expired."""
         wall_ms = self._runtime.wall_ms()
         spans: list[DurableSpan] = []
         options: list[DurableBatchOptions] = []
-        in_force = None  # what the last entry of ``options`` says; a new one is added only when that changes
+        in_force = None  # Options are added only when they differ from the previous options.
         for span, after in zip(effect.spans, effect.afters, strict=True):
             stored = self._spans.stored.get(span)
             if stored is None:
@@ -312,7 +313,8 @@ class Shipper:
             ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
             span_payloads = payloads[span]
             first = span.first
-            while first < span.last and stored.attempts.get(first) == ENDED:  # the span is sent for the second time
+            # If the span is being resent, skip its messages that have already ended.
+            while first < span.last and stored.attempts.get(first) == ENDED:
                 first += 1
             if first > span.first:
                 stored = stored.part(first, span.last, span_payloads)

@@ -20,11 +20,12 @@ from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLe
 from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, ReceivedSpan, SentSpan
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
-RETRY_S: Final = 1.0  # between two attempts to use a disk that fails
-GATHER_S: Final = 0.02  # between two deletions of a busy node, so that most commits change fewer pages
-MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2  # deletions; beyond it, each attempt is first written behind them
-MAX_GATHERED: Final = MAX_UNCOMMITTED // 8  # so many deletions do not wait for more
-READ_AHEAD: Final = 128  # spans of a sequence that are read together, of up to ``READ_AHEAD_BYTES``
+RETRY_S: Final = 1.0  # the interval between attempts to use a failing disk
+GATHER_S: Final = 0.02  # A busy node batches its deletions for this long, so that most commits change fewer pages.
+# With this many uncommitted deletions, each further attempt is committed before its handler starts.
+MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2
+MAX_GATHERED: Final = MAX_UNCOMMITTED // 8  # A batch of this many deletions is written without waiting for more.
+READ_AHEAD: Final = 128  # Up to this many spans of a sequence are read together.
 READ_AHEAD_BYTES: Final = 1024 * 1024
 
 Payloads = dict[SentSpan, list[bytes]]
@@ -60,9 +61,9 @@ class OutboxSpans:
         self._loop = loop
         self.table = table
         self.stored: dict[SentSpan, StoredSpan] = {}
-        self.held_bytes = 0  # of payloads; they count from their submission on, which is before ``add``
+        self.held_bytes = 0  # Payloads count from their submission, which comes before ``add``.
         self._cached_bytes = 0
-        self._to_delete: list[StoredSpan] = []  # at the end of this tick
+        self._to_delete: list[StoredSpan] = []  # These spans are deleted at the end of this tick.
         # Acknowledged spans, to be deleted when ``GATHER_S`` has passed. None while no such timer runs.
         self._gathered: list[StoredSpan] | None = None
 
@@ -93,7 +94,7 @@ class OutboxSpans:
         return found
 
     async def read(self, spans: Iterable[SentSpan], ahead: Iterable[SentSpan] = ()) -> Payloads:
-        """The payloads of spans, from memory or the journal. Those of damaged spans are missing.
+        """Return the payloads of spans, from memory or the journal. Damaged spans are left out.
 
         If the journal must be read, the spans ``ahead`` are read too.
         """
@@ -232,8 +233,8 @@ class EndedMessages:
     """Messages that have ended, and are written in one transaction."""
 
     def __init__(self) -> None:
-        self.spans: list[StoredSpan] = []  # whose messages have all ended
-        self.shortened: dict[int, StoredSpan] = {}  # by row: spans with some messages left
+        self.spans: list[StoredSpan] = []  # spans whose messages have all ended
+        self.shortened: dict[int, StoredSpan] = {}  # spans that have some messages left, by row
         self.counted: list[int] = []  # rows whose attempts were counted
         self.new_dead_letters: list[NewDeadLetter] = []
         self.count = 0
@@ -242,9 +243,9 @@ class EndedMessages:
 class InboxUpdates:
     """Collects attempt counts, deletions and dead letters during a tick of the event loop, and writes them at its end.
 
-    Messages that have ended are written in one transaction at a time: the next one has all that ended meanwhile. A
-    transaction that fails is repeated before the next, which could otherwise delete a message that is not a dead letter
-    yet.
+    Messages that have ended are written in one transaction at a time: the next transaction covers everything that ended
+    in the meantime. A transaction that fails is repeated before the next, which could otherwise delete a message that
+    is not a dead letter yet.
     """
 
     def __init__(
@@ -256,16 +257,16 @@ class InboxUpdates:
         self._progress = progress
         self.is_leaving = False  # the node leaves, so a failed transaction is not repeated
         self._ended = EndedMessages()
-        self._attempts: dict[int, int] = {}  # by row
+        self._attempts: dict[int, int] = {}  # unwritten attempt counts, by row
         self._writing: EndedMessages | None = None
         self._is_idle = asyncio.Event()  # nothing is being written
         self._is_idle.set()
         self._is_scheduled = False
-        self._is_gathering = False  # for ``GATHER_S`` after a write was submitted
-        self.uncommitted = 0  # messages that have ended
+        self._is_gathering = False  # true for ``GATHER_S`` after a write was submitted
+        self.uncommitted = 0  # the number of ended messages whose deletion is not committed
 
     def ended(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts | None, *, is_over: bool) -> None:
-        """Add messages of a row that have ended, or become a dead letter. ``is_over``: the row has no others."""
+        """Record messages that have ended or become dead letters. ``is_over`` means that their row has none left."""
         count = span.length
         self.uncommitted += count
         self._ended.count += count
@@ -282,7 +283,8 @@ class InboxUpdates:
         if not is_over:
             self._ended.shortened[stored.row] = stored
         elif failure is None or span.last < stored.last:
-            self._ended.spans.append(stored)  # otherwise the row goes with the dead letter, which may be replayed
+            # A row that ends in a dead letter is deleted by that move. Deleting it here could hit a replayed message.
+            self._ended.spans.append(stored)
         if self._is_due:
             self._write_soon()
 
@@ -351,7 +353,8 @@ class InboxUpdates:
     def flush(self) -> None:
         """Write everything at once, because the journal will be closed."""
         if self._writing is not None:
-            self._delete(self._writing)  # again, before the writes that depend on it: the first try may fail
+            # Resubmit the running transaction ahead of the writes that depend on it, because its first try may fail.
+            self._delete(self._writing)
             self._writing = None
         self.write(is_urgent=True)
 

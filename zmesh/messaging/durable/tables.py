@@ -26,19 +26,19 @@ from zmesh.errors import JournalError, check
 from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
 
 T = TypeVar("T")
-NUMBER_BITS: Final = 43  # of a message in its sequence: enough for 300,000 messages per second for 339 days
+NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
 MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
-MAX_DEAD_LETTERS: Final = 10_000  # nobody reads more; the oldest one is deleted, and counted
-MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # of dead letters, beyond which those that a policy refuses are not kept
-MAX_VIEW_BYTES: Final = 32 * 1024  # of a payload that is stored through a view, whose trigger copies it
+MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
+MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
+MAX_VIEW_BYTES: Final = 32 * 1024  # Larger payloads bypass the insert view, whose trigger would copy them.
 UNCHECKED: Final = (1 << 64) - 1
 SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
 _CHECKSUM_BYTES: Final = 4
 
 
 class MessageJournal(Protocol):
-    """The methods of ``Journal`` that these tables need. ``Journal`` explains them. The simulator has another one."""
+    """The methods of ``Journal`` that these tables need. The simulator has its own implementation."""
 
     @property
     def journal_id(self) -> bytes: ...
@@ -76,8 +76,8 @@ class StoredSpan(Struct):
     ``message_id`` is that of the first message; the other ids count upwards from it. ``expires_ms`` is by this
     machine's clock, 0 for never. ``payloads`` is None if they must be read from the journal.
 
-    ``follows`` is for the inbox: the number that must be the last stored one of the sequence, 0 for none and
-    ``UNCHECKED`` for any.
+    ``follows`` applies to the inbox. The span is stored only if its sequence currently ends at this number. It is 0 for
+    an empty sequence, and ``UNCHECKED`` to skip the check.
     """
 
     to_agent: int
@@ -91,24 +91,24 @@ class StoredSpan(Struct):
     expires_ms: int
     payloads: list[bytes] | None
     payload_bytes: int
-    from_node: str = ""  # in the inbox: the node from which they came
-    journal_id: bytes = b""  # of the sender
+    from_node: str = ""  # the node that sent the span (inbox only)
+    journal_id: bytes = b""  # the id of the sender's journal
     follows: int = UNCHECKED
     row: int = 0
-    attempts: dict[int, int] = {}  # by number: the counted attempts to handle the message
-    group: str = ""  # to which the messages were published
-    is_reassignable: bool = False  # in the inbox: the sender keeps them too, and may give them to another agent
+    attempts: dict[int, int] = {}  # the attempt counts, by message number
+    group: str = ""  # the group to which the messages were published
+    is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span (inbox only).
     payload_checksum: int = 0
     ended_behind: int = 0  # messages that have ended although an earlier one has not
-    trace: dict[str, str] | None = None  # the headers of the trace to which its only message belongs
-    producer_id: int = UNKNOWN  # of the sender's process that has numbered them
-    oldest: int = 0  # when they are stored: the lowest number of their sequence that the sender still has
-    target: str = ""  # of work items: the capability or the queue to which they were sent, from ``encode_target``
-    node: str = ""  # of work items in the outbox, and of unsent dead letters: the node of the chosen agent
-    origin: str = ""  # the node that sent them, if another one has taken them over
-    earlier_attempts: int = 0  # that its only message has had at other agents
-    is_poison_candidate: bool = False  # a node was lost while it had them
-    may_defer_outcome: bool = False  # in the inbox, and not stored: the sender is unlikely to wait for it
+    trace: dict[str, str] | None = None  # Trace headers. A traced message is a span by itself.
+    producer_id: int = UNKNOWN  # the sender's process that numbered the messages
+    oldest: int = 0  # the sequence's lowest number that the sender still had when this span was stored
+    target: str = ""  # a work item's capability or queue, from ``encode_target``
+    node: str = ""  # the chosen agent's node, for work items in the outbox and for unsent dead letters
+    origin: str = ""  # the original sender's node, if another node has taken the work over
+    earlier_attempts: int = 0  # the attempts at other agents, if the span is a single message
+    is_poison_candidate: bool = False  # A node was lost while it had these messages.
+    may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
 
     @property
@@ -117,7 +117,7 @@ class StoredSpan(Struct):
         return self.origin or self.from_node
 
     def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
-        """Some messages as a span of their own, with the attempts that the first has had. ``payloads`` are of all."""
+        """Return the messages ``first`` to ``last`` as a new span. ``payloads`` are the whole span's payloads."""
         begin = first - self.first
         end = 1 + last - self.first
         return replace(
@@ -137,11 +137,11 @@ class StoredSpan(Struct):
         return list(self.ids_from(self.first))
 
     def ids_from(self, number: int) -> Iterator[str]:
-        """The ids from this number on. Each is made when it is asked for."""
+        """Lazily generate the ids of the messages from this number on."""
         return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
 
     def has_ids(self, ids: list[str]) -> bool:
-        """Whether ``ids`` would return these."""
+        """Whether the span's consecutive ids equal the given ids."""
         try:
             return self.ids() == ids
         except ValueError:
@@ -181,7 +181,7 @@ def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str
 
 
 class SpanTable:
-    """The common part of both tables."""
+    """The base class of ``OutboxTable`` and ``InboxTable``."""
 
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self.journal = journal
@@ -213,10 +213,10 @@ class OutboxTable(SpanTable):
         beyond them, so that nothing needs new numbers, and receivers without producer ids see no false duplicates.
         """
         super().__init__(journal, "outbox")
-        # otherwise the clock is wrong, and would use up the numbers
+        # An implausibly late clock is ignored, because it would use up the numbers.
         begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
         lasts = journal.run(self._table.prepare)
-        self._used = lasts  # by key: the last number that a message has got
+        self._used = lasts  # the last number that each sequence has used
         self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
         self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
 
@@ -268,7 +268,7 @@ _INBOX_KEY: Final = struct.Struct(f"<{JOURNAL_ID_BYTES}sQB")
 
 
 class InboxEntry(NamedTuple):
-    """The message of a dead letter. Its payload has ``payload_bytes``."""
+    """The metadata of a dead letter's message, without its payload."""
 
     row: int
     journal_id: bytes
@@ -364,7 +364,7 @@ class InboxTable(SpanTable):
     def store(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages and the last numbers of their sequences, all or none.
 
-        In each sequence the numbers must ascend, also between calls. If the message before one could not be stored,
+        In each sequence the numbers must ascend, also between calls. If an earlier message could not be stored,
         ``done`` gets a ``JournalError``.
         """
         sequences = self._table.sequences
@@ -381,7 +381,7 @@ class InboxTable(SpanTable):
         return self._producers.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
 
     def record_attempts(self, attempts: Mapping[int, int], done: Done[None] | None = None) -> None:
-        """Store the numbers of attempts, this one included, by the row that each message would have by itself."""
+        """Store attempt counts, which include the current attempt. The keys come from ``StoredSpan.row_of``."""
         values = [(row, count, _attempts_checksum(row, count)) for row, count in attempts.items()]
 
         def write(connection: sqlite3.Connection) -> None:
@@ -436,7 +436,7 @@ class InboxTable(SpanTable):
     def replay(self, letters: Iterable[int], done: Done[list[StoredSpan]] | None = None) -> None:
         """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
 
-        Those of ``dead_letter_unsent`` stay, since they belong in the outbox.
+        Dead letters from ``dead_letter_unsent`` stay, since they belong in the outbox.
         """
         requested = list(letters)
         self.journal.submit(lambda connection: self._replay(connection, requested), done)
@@ -462,7 +462,8 @@ class InboxTable(SpanTable):
                 span.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
             if span.earlier_attempts:
                 span.attempts.setdefault(span.first, span.earlier_attempts)
-        _FORGET_ATTEMPTS.run(connection, [(row,) for row in attempts])  # of messages that were set aside
+        # The remaining counts belong to damaged messages that were set aside.
+        _FORGET_ATTEMPTS.run(connection, [(row,) for row in attempts])
         return spans
 
     def _journal_id_of(self, row: int) -> bytes:
@@ -561,7 +562,7 @@ class ProducerTable:
         self._prefix = f"epochs:{table}:"
         self._producers = journal.run(self._load)
         self._unsaved: dict[bytes, None] = {}
-        self._to_write: dict[bytes, None] = {}  # those of them whose sequences are in the next call of ``store``
+        self._to_write: dict[bytes, None] = {}  # the unsaved sequences that the next ``store`` writes
 
     def _load(self, connection: sqlite3.Connection) -> dict[bytes, ProducerHistory]:
         found = {}
@@ -615,7 +616,7 @@ class ProducerTable:
             if done is not None:
                 done(None, error)
 
-        self._journal.store(write, rows, finish)  # not ``submit``, which may use up the reserve
+        self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
 
 
 _starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
@@ -628,8 +629,8 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
     """An agent's membership in a group."""
 
     agent_id: int
-    seen_ms: int  # when it was last there, in ms since 1970
-    has_fixed_id: bool = True  # its program has chosen its id, so that it returns with the same one
+    seen_ms: int  # when the agent was last present, in ms since the epoch
+    has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
 
 
 class MemberTable:
@@ -688,7 +689,7 @@ class NewDeadLetter(NamedTuple):
     row: int
     number: int
     failure: FailedAttempts
-    more: int = 0  # the messages behind it that become dead letters too
+    more: int = 0  # the number of following messages that become dead letters too
 
 
 class DeadLetterTable:
@@ -753,7 +754,7 @@ class DeadLetterTable:
         return span is not None and bool(span.node)
 
     def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
-        """(letter, message, failure) of each, oldest first, without payloads. Damaged ones are set aside."""
+        """Return (letter, message, failure) tuples, oldest first, without payloads. Damaged rows are set aside."""
         found = []
         query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
         for letter, row, head, failure in connection.execute(query).fetchall():
@@ -827,7 +828,7 @@ class MessageTable:
         self.sequences = SequenceNumbers(f"{table}_streams")
         self.journal = journal
         self._table = table
-        self._newest_row = 0  # if it is certain that this row was committed, and none after it
+        self._newest_row = 0  # the last committed row if that is known for certain, and otherwise 0
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
@@ -895,7 +896,7 @@ class MessageTable:
         return None
 
     def _interpret(self, span: StoredSpan) -> StoredSpan:
-        """``unpack_head`` reads every row as one of the inbox. The outbox has the target in place of the node."""
+        """Correct an outbox span: its row stores the target where ``unpack_head`` expects the sender's node."""
         if self._table == "outbox":
             span.target = span.from_node
             span.from_node = ""
@@ -950,7 +951,7 @@ _VIEW: Final = (
 class SequenceNumbers:
     """The last number of each sequence in a table.
 
-    A sequence has a ``key``, and its own number, which forms the upper bits of its rows' numbers.
+    A sequence has a ``key`` and a numeric id, which forms the upper bits of its row numbers.
 
     ``id_of`` is called by the thread that appends, ``write`` and ``read`` in tasks of the journal's thread.
     """
@@ -983,7 +984,7 @@ class SequenceNumbers:
         return lasts
 
     def id_of(self, key: bytes) -> int:
-        """The sequence's own number. A new sequence gets one now. Raises ``JournalError`` if there are too many."""
+        """Return a sequence's id, assigning one if it is new. Raises ``JournalError`` if there are too many."""
         sequence = self._ids.get(key)
         if sequence is None:
             sequence = self._next
@@ -1056,13 +1057,13 @@ def _sequence_checksum(sequence: int, key: bytes, last: int) -> int:
 # a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have ended.
 #
 # The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array: then the
-# byte of the message type includes ``SEVERAL``, and four bytes with their number precede the texts. If that byte also
+# byte of the message type includes ``SEVERAL``, and four bytes with their count precede the strings. If that byte also
 # includes ``MIXED``, the agents that sent them follow, with eight bytes each. Files of version 1 have only rows of one
 # message.
 #
-# The texts of a head are the id of its first message, and then ``from_node`` in the inbox, or ``target`` in the outbox.
+# The strings of a head are the id of its first message, and ``from_node`` in the inbox, or ``target`` in the outbox.
 #
-# From version 3 on, the last text may continue after a NUL: with ``REASSIGNABLE`` if the sender keeps the messages too,
+# From version 3 on, the last string may continue after a NUL: with ``REASSIGNABLE`` if the sender keeps a copy,
 # and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers of a
 # trace, and four bytes with their length.
 #
@@ -1270,7 +1271,7 @@ _TABLES: Final = (
     f"CREATE TABLE outbox {_ROWS}",
     f"CREATE TABLE inbox {_ROWS}",
     *(f"CREATE TABLE {table}{copy} {_SEQUENCES}" for table in SEQUENCE_TABLES for copy in ("", "_copy")),
-    # Not a column of the inbox: counting an attempt must not write a payload of 1 MiB again.
+    # Attempts have their own table, so that counting an attempt does not rewrite a large payload.
     "CREATE TABLE attempts (row INTEGER PRIMARY KEY, attempts INTEGER NOT NULL, checksum INTEGER NOT NULL)",
     f"CREATE TABLE dead_letters {_LETTERS}",
     "CREATE TABLE damaged (id INTEGER PRIMARY KEY, origin TEXT NOT NULL, row, head, payload)",

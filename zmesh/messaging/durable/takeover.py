@@ -1,4 +1,4 @@
-"""Stored messages that nobody attends to.
+"""Takes over orphaned work items, and reports stored messages that wait for an absent or stuck agent.
 
 The sender of a work item gives it to another agent if the first one is gone or stuck. If the sender is gone too,
 ``OrphanedWork`` does that on its behalf: it moves the item from this node's inbox to its outbox. ``WaitingMessages``
@@ -24,17 +24,19 @@ from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSIO
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 
-# For a sender to reassign its work itself, or to be found by a node that has started or was cut off.
+# Work is taken over only after this delay. The sender may reassign it first, or this node may still find the sender
+# after a start or a partition.
 UNATTENDED_S: Final = 5.0
 RECLAIM_S: Final = 3 * CHECK_S  # a sender that has reclaimed a sequence within this time is attending to it
-WAITING_S: Final = 15.0  # messages that have waited so long for an absent agent are a problem; a restart is quicker
-STUCK_S: Final = 120.0  # without a sign of work, while messages wait; longer than for others, since work takes long
+WAITING_S: Final = 15.0  # Waiting this long for an absent agent is reported. A restart takes less time.
+# A handler is reported if it is silent for this long while messages wait. The limit is high, because work can be slow.
+STUCK_S: Final = 120.0
 WAITING_CHECK_S: Final = 2.0
-MAX_NAMED: Final = 3  # messages in the text of a problem
+MAX_NAMED: Final = 3  # A problem's description names at most this many messages.
 
 
 class OrphanedWork:
-    """Sends the work items in the inbox to other agents, if their own agent is gone or stuck and their sender does not.
+    """Reassigns the inbox's work items if their agent is gone or stuck, and their sender does not reassign them.
 
     So a program can send work and exit. This node becomes the items' sender, and they keep their ids. A sender that
     returns reclaims its work before it reassigns any, and so learns that these items are gone.
@@ -45,13 +47,14 @@ class OrphanedWork:
         self._locator = locator
         self._inbox = inbox
         self._outbox = outbox
-        self._since: dict[SequenceKey, float] = {}  # sequences whose agent or sender is away, and that others could do
+        # Records since when each sequence has had work that others could do, while its agent or sender is away.
+        self._since: dict[SequenceKey, float] = {}
         self._moving: dict[SequenceKey, None] = {}
         self._check_at = 0.0
-        self._at_once = MOVED_AT_ONCE  # spans; fewer while the disk has little room
+        self._at_once = MOVED_AT_ONCE  # the spans per takeover, which shrinks while commits fail
 
     def handle_timeout(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Look for orphaned work, and start taking it over. Returns when to call this again."""
         if now < self._check_at:
             return self._check_at
         self._check_at = now + CHECK_S
@@ -76,7 +79,7 @@ class OrphanedWork:
         return self._check_at if senders else inf
 
     def _is_attended(self, now: float, sequence: SequenceKey) -> bool:
-        """Whether a sender that is up attends to a sequence. It does not if it has lost the work with its disk."""
+        """Whether a running sender still looks after a sequence. A sender that has lost its disk does not."""
         if self._locator.home_of(sequence.to_agent) is not None:
             return True
         reclaimed_at = self._inbox.work.reclaimed_at.get(sequence)
@@ -94,11 +97,11 @@ class OrphanedWork:
     ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
         """The waiting spans of a sequence that other agents could handle, each with these agents.
 
-        ``with_first``: also the span that is being delivered, of which some messages may not have started.
+        ``with_first`` includes the span that is being delivered, some of whose messages may not have started.
         """
         machine = self._inbox.machine
         spans = machine.unended_spans(sequence) if with_first else machine.waiting_spans(sequence)
-        workers: dict[tuple[object, ...], list[int]] = {}  # by all that they depend on
+        workers: dict[tuple[object, ...], list[int]] = {}  # a cache for ``_workers_for``
         for span in spans:
             stored = self._inbox.spans.by_row[span.row]
             if not span.is_reassignable:
@@ -137,7 +140,8 @@ class OrphanedWork:
             copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
             for _, _, copy in copies:
                 if copy is not None and not is_served:
-                    copy.is_poison_candidate = True  # it may have killed a process before its attempt was counted
+                    # The item may have killed a process before its attempt was counted.
+                    copy.is_poison_candidate = True
             storing = {
                 span: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
                 for span, workers, copy in copies
@@ -147,7 +151,7 @@ class OrphanedWork:
             committed = [span for span, each in zip(storing, results, strict=True) if not isinstance(each, Exception)]
             self._at_once = 1 if len(committed) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
             if len(committed) == at_once:
-                self._check_at = 0.0  # there are more
+                self._check_at = 0.0  # More work may be waiting, so check again immediately.
                 self._runtime.timers.wake()
         finally:
             del self._moving[sequence]
@@ -162,13 +166,13 @@ class WaitingMessages:
         self._access = runtime.access
         self._inbox = inbox
         self._outbox = outbox
-        self._since: dict[int, float] = {}  # by agent
+        self._since: dict[int, float] = {}  # since when messages have waited for each absent agent
         self._absent: list[int] = []  # the agents with an open problem
         self._stuck: list[str] = []  # the sources of open problems
         self._check_at = 0.0
 
     def handle_timeout(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Open and close the problems about waiting messages. Returns when to call this again."""
         if now < self._check_at:
             return self._check_at
         self._check_at = now + WAITING_CHECK_S
@@ -207,7 +211,7 @@ class WaitingMessages:
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
     def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[StoredSpan]]:
-        """The spans for these agents, without copies for group members: those may be away, and the copies expire."""
+        """Return these agents' spans. Copies for group members are left out: members may be away, and copies expire."""
         waiting: dict[int, list[StoredSpan]] = {}
         if received:
             for span in self._inbox.spans.by_row.values():
@@ -234,7 +238,7 @@ def _explain(agent: int, spans: list[StoredSpan]) -> str:
 def _remedy(agent: int, encoded_target: str) -> str:
     try:
         target = decode_target(encoded_target)
-    except msgspec.DecodeError:  # "" for a message to the agent itself
+    except msgspec.DecodeError:  # The target is "" if the message was addressed to an agent id.
         return f"an agent with the id {agent}"
     if isinstance(target, GroupQueue):
         return f"a subscriber in the queue group {target.name!r} of group {target.pattern!r}"

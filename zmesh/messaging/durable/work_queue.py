@@ -44,13 +44,15 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------
 
-CHECK_S: Final = 0.5  # between two checks of which agents are away, and how fast the others are
-POLL_S: Final = 5.0  # between two questions to a node about its progress
-MAX_QUEUE_SPAN: Final = 8  # messages to a queue that share a span, because a span goes to one member
-MOVED_AT_ONCE: Final = 16  # spans in one transaction, of up to 1 MiB each
-MAX_MOVED_AWAY: Final = 10_000  # sequences
-MAX_REBALANCED: Final = 10_000  # messages of one agent, at each check
-MIN_RECLAIMED: Final = 64  # of the messages behind a slow one; of more, half stay, because the slow one may end soon
+CHECK_S: Final = 0.5  # the interval between checks of which agents are away, and how fast the others are
+POLL_S: Final = 5.0  # the interval between polls of a node's progress
+MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
+MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
+MAX_MOVED_AWAY: Final = 10_000  # the limit for the sequences in ``WorkQueue._moved_away``
+MAX_REBALANCED: Final = 10_000  # Each check moves at most this many messages away from one agent.
+# Half of the messages behind a slow item are reclaimed, but at least this many. The rest stay, as the item may end
+# soon.
+MIN_RECLAIMED: Final = 64
 
 Move = tuple[SentSpan, int]  # a span, and its new agent
 
@@ -96,10 +98,10 @@ class WorkQueue:
         self._journal_id = spans.table.journal.journal_id
         self._absences = AbsenceTracker(takeover_s)
         self._moving: dict[SentSpan, None] = {}  # spans of a ``Reassignment`` that has not ended
-        # Sequences with messages that were reassigned, but may still be on the disk of their first agent's node: the
-        # last of their numbers, and that node.
+        # Reassigned messages may still be on the disk of their previous node. This maps their sequences to the last
+        # reassigned number and that node.
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
-        self._slow: dict[OutboxKey, int] = {}  # the number of the item that was found to hold up the others
+        self._slow: dict[OutboxKey, int] = {}  # the number of the slow item that blocks each sequence
         self._check_at = 0.0
         self._poll_at = 0.0
 
@@ -176,7 +178,8 @@ class WorkQueue:
                 moves.append((span, substitute))
                 self._backlog.reserve(substitute, span.length)
                 if not self._is_unsent(span):
-                    stored.is_poison_candidate = True  # it may have killed the node before an attempt was reported
+                    # The item may have killed the node before its attempt was reported.
+                    stored.is_poison_candidate = True
         return self._plan(moves)
 
     def plan_rebalance(self) -> Reassignment | None:
@@ -191,7 +194,8 @@ class WorkQueue:
                 continue
             surplus = (work_of(agent_id) - work_of(other)) // 2
             if not work_of(other) and self._assigned.unfinished[agent_id]:
-                surplus = max(surplus, MAX_QUEUE_SPAN)  # even the last spans: a blocked node answers no ``reclaim``
+                # Move even the last few spans, because a blocked node does not answer ``reclaim``.
+                surplus = max(surplus, MAX_QUEUE_SPAN)
             left = min(surplus, MAX_REBALANCED)
             for span in reversed(spans):
                 if left < span.length or span in self._moving or not self._is_unsent(span):
@@ -206,7 +210,7 @@ class WorkQueue:
         return self._plan(moves)
 
     def reclaim(self) -> None:
-        """Ask nodes for the work of agents that they no longer have, or that finish nothing while another one idles."""
+        """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
         questions: dict[str, dict[OutboxKey, int]] = {}
         for (agent_id, _), spans in self._backlog.spans.items():
             for span in self._to_reclaim(agent_id, spans):
@@ -233,7 +237,8 @@ class WorkQueue:
         slow = released.last
         self._slow[released.to_agent, released.priority] = slow
         left = max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2)
-        idle: dict[tuple[str, str], list[int]] = {}  # by target and origin; looked up before these agents get any work
+        # Idle agents are cached by target and origin, because they stop being idle as soon as they get a span.
+        idle: dict[tuple[str, str], list[int]] = {}
         moves: list[Move] = []
         for span in sorted(self._backlog.spans_of(released.to_agent, released.priority)):
             stored = self._spans.stored[span]
@@ -278,7 +283,7 @@ class WorkQueue:
         return span not in self._assigned and self._machine.is_unsent(span)
 
     def unfinished_parts(self, span: SentSpan, after: int = 0) -> Iterator[SentSpan]:
-        """The parts of a span, behind the number ``after``, that have not ended. An attempted message is a part."""
+        """Yield a span's unfinished parts after number ``after``. Each attempted message is a part by itself."""
         first = self._assigned.first_left(span) if span in self._assigned else span.first
         first = max(first, after + 1)
         for number, attempts in sorted(self._spans.stored[span].attempts.items()):
@@ -305,7 +310,9 @@ class WorkQueue:
             last, _ = self._moved_away.get(before.sequence, (0, ""))
             self._moved_away[before.sequence] = max(before.last, last), node_id
             if len(self._moved_away) > MAX_MOVED_AWAY:
-                del self._moved_away[next(iter(self._moved_away))]  # its node asks when the agent is registered again
+                # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered
+                # again.
+                del self._moved_away[next(iter(self._moved_away))]
 
     def end_reassignment(self, plan: Reassignment) -> None:
         """Call this when a plan has been carried out, or has failed."""
@@ -361,7 +368,7 @@ class WorkQueue:
             self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
 
     def _can_report_on(self, node_id: str, agent_id: int) -> bool:
-        """Whether a node can report on an agent's messages. One that the agent has left may have let some expire."""
+        """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._locator.home_of(agent_id) in (node_id, None)
 
     def _receive_attempts(self, report: SequenceSpan) -> None:
@@ -395,7 +402,7 @@ class WorkQueue:
     def resend_lost(self, node_id: str, position: SequencePosition) -> bool:
         """Send work again if a node has less than it had acknowledged: its disk was rolled back or replaced.
 
-        Returns whether that was so.
+        Returns whether any work was resent.
         """
         if self._assigned.last_stored(position.to_agent, position.priority) <= position.last:
             return False
@@ -446,8 +453,8 @@ class WorkQueue:
 
 # -- at the receiver ---------------------------------------------------------------------------------------------------
 
-ASK_S: Final = 0.5  # between two questions to a sender about what is still assigned here
-SUSPENSION_S: Final = 10.0  # then the work is handled without an answer: the sender may be gone for good
+ASK_S: Final = 0.5  # the interval at which a sender is asked what is still assigned here
+SUSPENSION_S: Final = 10.0  # After this long, work resumes without an answer, because the sender may be gone for good.
 
 
 class ReceivedWork:
@@ -478,11 +485,11 @@ class ReceivedWork:
         self._acks = acks
         self._progress = progress
         self.is_leaving = False  # the node leaves, and releases no more work
-        self._sequences: dict[int, dict[SequenceKey, None]] = {}  # those with work items, by agent
-        self._suspended: dict[SequenceKey, float] = {}  # those whose senders are asked what is left, and until when
+        self._sequences: dict[int, dict[SequenceKey, None]] = {}  # each agent's sequences that have work items
+        self._suspended: dict[SequenceKey, float] = {}  # the end of each sequence's suspension
         self._ask_at = 0.0
         self._absent_senders: dict[str, None] = {}
-        self.reclaimed_at: dict[SequenceKey, float] = {}  # when their senders last reclaimed them
+        self.reclaimed_at: dict[SequenceKey, float] = {}  # when each sequence was last reclaimed by its sender
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
@@ -491,7 +498,7 @@ class ReceivedWork:
             self._sequences.setdefault(stored.to_agent, {})[sequence] = None
 
     def senders(self) -> dict[SequenceKey, str]:
-        """The sequences with work items, each with its sender's node. Those that have none left are forgotten."""
+        """Return the sender's node for each sequence with work items, and forget the finished sequences."""
         found = {}
         for agent_id, sequences in list(self._sequences.items()):
             for sequence in list(sequences):
@@ -559,7 +566,7 @@ class ReceivedWork:
         return self._machine.keep_assigned(now, sequence, update.last, update.left, is_covered)
 
     def _is_covered(self, update: AssignmentUpdate, span: ReceivedSpan) -> bool:
-        """Whether an update speaks of a span. A sender whose disk was rolled back has forgotten it, not moved it."""
+        """Whether an update applies to a span. A sender with a rolled-back disk has forgotten spans, not moved them."""
         producer_id = self._spans.by_row[span.row].producer_id
         return span.is_reassignable and (
             producer_id == UNKNOWN or any(known == producer_id and span.last <= last for known, last in update.known)
@@ -600,7 +607,7 @@ class ReceivedWork:
                 self._acks.add_released(sequence, last_started)
 
     def release(self, now: float, sequence: SequenceKey) -> int | None:
-        """Suspend a sequence if it is stalled. Returns the number behind which no message has started, or None."""
+        """Suspend a sequence if it is stalled. Returns the number after which no message has started, or None."""
         if sequence in self._suspended or self.is_leaving:
             return None
         dispatched = self._dispatcher.stalled(now, sequence)

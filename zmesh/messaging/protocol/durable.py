@@ -6,7 +6,9 @@ journals hold the messages. Their drivers, which do the I/O, are in ``zmesh.mess
 
 A **sequence** is the ordered messages from one journal to one agent with one priority. Messages that are sent together
 are processed together, as a **span**: consecutive numbers of one sequence that share a row in each journal, and are
-sent, delivered and deleted as one. Every operation here costs the same for a span as for a single message.
+sent, delivered and deleted as one. Every operation here costs the same for a span as for a single message. A span is
+**out** while it awaits an acknowledgement (at the sender), or while a handler has it (at the receiver). A message has
+**ended** once it needs no further delivery: see ``RemovalCause`` and ``MakeDeadLetter``.
 """
 
 from __future__ import annotations
@@ -33,11 +35,11 @@ class RemovalCause(enum.Enum):
     ACKED = "kept"  # stored in the receiver's journal
     EXPIRED = "expired"
     HANDLED = "handled"
-    REFUSED = "refused"  # by the policy of the mesh
-    MOVED = "moved"  # the sender has given it to another agent
+    REFUSED = "refused"  # forbidden by the mesh's policy
+    MOVED = "moved"  # reassigned to another agent by the sender
 
 
-SPARE: Final = 64  # finished entries allowed in a queue or heap before it is cleaned up
+SPARE: Final = 64  # A queue or heap may hold this many finished entries before it is compacted.
 
 
 # -- messages and effects of the sender --------------------------------------------------------------------------------
@@ -65,7 +67,7 @@ class SentSpan(NamedTuple):
 
 
 class SendDurableBatch(Struct, frozen=True):
-    """Send these spans to the node, in order. ``afters`` has for each the number before it that is still stored."""
+    """Send these spans to the node, in order. ``afters`` has each span's ``after`` (see ``DurableSender``)."""
 
     node_id: str
     spans: tuple[SentSpan, ...]
@@ -88,7 +90,7 @@ SenderEffect = SendDurableBatch | ForgetMessages
 class SequenceKey(NamedTuple):
     """Identifies a sequence: messages that are delivered in order."""
 
-    journal_id: bytes  # of the sender
+    journal_id: bytes  # the id of the sender's journal
     to_agent: int
     priority: int
 
@@ -99,10 +101,10 @@ class ReceivedSpan(NamedTuple):
     sequence: SequenceKey
     first: int
     last: int
-    row: int = 0  # its row in the journal
-    expires_at: float | None = None  # on the machine's clock
-    attempts: int = 0  # as read from the journal; a message that has been attempted is a span by itself
-    is_reassignable: bool = False  # its sender keeps it too, and may give it to another agent
+    row: int = 0  # the span's row in the journal
+    expires_at: float | None = None  # on the clock that supplies ``now``
+    attempts: int = 0  # This count comes from the journal. A message with attempts is a span by itself.
+    is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span to another agent.
     is_poison_candidate: bool = False  # another node was lost while it had these messages
 
     @property
@@ -111,11 +113,12 @@ class ReceivedSpan(NamedTuple):
         return 1 + self.last - self.first
 
 
-ENDED: Final = -1  # in place of its attempts: the message has ended, although an earlier one of its span has not
+# This attempt count marks a message that has ended before an earlier message of its span.
+ENDED: Final = -1
 
 
 def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
-    """Split a span for ``restore``: each message with attempts is a span by itself. ``attempts`` are by number."""
+    """Split a span so that each attempted message is a span by itself. ``attempts`` is keyed by message number."""
     parts = []
     first = span.first
     for number in range(span.first, span.last + 1):
@@ -159,8 +162,8 @@ class Gap(Struct, frozen=True):
 class DeliverSpan(Struct, frozen=True):
     """Give these messages to their agent's handler, each as soon as the handler has returned from the previous one.
 
-    If the handler waits instead, call ``handled``, and give it no more messages of this span. Attempts are counted in
-    the journal.
+    If the handler suspends instead, call ``handled``, and give the handler no more messages of this span. Attempts are
+    counted in the journal.
 
     With ``must_count_first`` the count must be committed before the handler starts, so that a message that kills its
     process becomes a dead letter in the end. Messages that were never delivered need not wait for that, as long as
@@ -169,7 +172,7 @@ class DeliverSpan(Struct, frozen=True):
     """
 
     span: ReceivedSpan
-    attempt: int  # from 1
+    attempt: int  # The first attempt is 1.
     must_count_first: bool
 
 
@@ -193,11 +196,11 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
-RECORD_BYTES: Final = 64  # overhead of a message beside its payload; so a batch has at most 1024 messages
-SPAN_BYTES: Final = 16 * 1024  # limit for messages that share a row; a larger message has a row of its own
+RECORD_BYTES: Final = 64  # This overhead is counted for each message, so a batch has at most 1024 messages.
+SPAN_BYTES: Final = 16 * 1024  # Messages share a row up to this size. A larger message gets its own row.
 BATCH_BYTES: Final = 64 * 1024
-WINDOW_BYTES: Final = 1024 * 1024  # sent to one node and not acknowledged; a single larger message may exceed it
-QUANTUM_BYTES: Final = BATCH_BYTES // 8  # a sequence's part of a batch while others of its priority wait
+WINDOW_BYTES: Final = 1024 * 1024  # the limit of unacknowledged bytes per node, except for one larger message
+QUANTUM_BYTES: Final = BATCH_BYTES // 8  # a sequence's share of a batch, if other sequences of its priority wait
 LOW_PRIORITY_EVERY: Final = 8  # every eighth batch begins with a lower priority
 ANY_NUMBER: Final = 1 << 62
 
@@ -229,7 +232,7 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The messages to one agent with one priority. Those in ``out`` have lower numbers than those in ``waiting``."""
+    """The messages to one agent with one priority. All spans in ``out`` precede the spans in ``waiting``."""
 
     __slots__ = (
         "gone",
@@ -250,16 +253,16 @@ class OutboundSequence:
         self.priority = priority
         self.waiting: deque[OutboxEntry] = deque()
         self.out: deque[OutboxEntry] = deque()
-        self.out_count = 0  # messages
+        self.out_count = 0  # the number of messages in ``out``
         self.gone = 0  # spans in ``waiting`` that have expired and are not removed yet
-        self.newest = 0  # the last number given
-        self.is_paused = False  # its messages get new numbers: nothing is sent, and no answer counts
-        self.max_sent = 0  # a node may acknowledge messages up to this number: they were sent to some node
-        self.node: ReceivingNode | None = None  # the node it was last sent to
-        self.next_node: ReceivingNode | None = None  # the node to send it to next
+        self.newest = 0  # the highest message number so far
+        self.is_paused = False  # While messages are renumbered, nothing is sent, and acks are ignored.
+        self.max_sent = 0  # the highest number ever sent, and so the highest that a node may acknowledge
+        self.node: ReceivingNode | None = None  # the sequence's last destination
+        self.next_node: ReceivingNode | None = None  # the sequence's next destination
 
     def has_waiting(self) -> bool:
-        """Whether a span waits that has not expired. If so, it is now the first in ``waiting``."""
+        """Drop expired spans from the front of ``waiting``, and return whether any span remains."""
         waiting = self.waiting
         while waiting and waiting[0].state is GONE:
             waiting.popleft()
@@ -275,12 +278,12 @@ class OutboundSequence:
 
 
 class ReceivingNode:
-    """The spans sent to one node, and the sequences with more for it: round-robin, higher priorities first."""
+    """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
     __slots__ = ("_batches", "_last_assigned", "_queues", "_room", "node_id", "out", "out_bytes")
 
     def __init__(self, node_id: str, room: Mapping[int, int], last_assigned: Callable[[int, int], int]) -> None:
-        """``room`` and ``last_assigned`` are those of the ``DurableSender``."""
+        """``room`` (the message limit per agent) and ``last_assigned`` are shared with the ``DurableSender``."""
         self._last_assigned = last_assigned
         self.node_id = node_id
         self._room = room
@@ -297,7 +300,7 @@ class ReceivingNode:
         queue[sequence] = None
 
     def batches(self) -> Iterator[SendDurableBatch]:
-        """The batches that can leave now."""
+        """Yield the batches that fit in the node's window now."""
         while any(self._queues.values()):
             spans: list[SentSpan] = []
             afters: list[int] = []
@@ -377,9 +380,9 @@ class DurableSender:
     deleted when that node has acknowledged that it stores them. A link loses nothing while it lives. So messages are
     sent again only after the link was lost, or when the node reports a gap.
 
-    A message is sent with ``after``, the number before it in the sequence that is still stored. It shows the receiver
-    that nothing between is missing. It is determined at the time of sending: a stored value would be wrong once the
-    message before has expired. The first message that is still stored has 0.
+    Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
+    From this number, the receiver can tell that nothing in between is missing. ``after`` is computed when the message
+    is sent, because a stored value would be wrong once the earlier message has expired.
     """
 
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
@@ -389,7 +392,8 @@ class DurableSender:
         self.sequences: dict[OutboxKey, OutboundSequence] = {}
         self._of_agent: dict[int, list[OutboundSequence]] = {}
         self._locations: dict[int, str] = {}  # the node of each agent
-        self._room: dict[int, int] = {}  # by agent: how many messages of a sequence may be out; no entry means no limit
+        # Maps an agent to the number of messages that each of its sequences may have out. The default is no limit.
+        self._room: dict[int, int] = {}
         self._nodes: dict[str, ReceivingNode] = {}
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         self._serial = 0  # breaks ties in the heap, so that it compares no entries
@@ -473,7 +477,7 @@ class DurableSender:
         return (*_forget(spans, RemovalCause.ACKED), *self.advance(now, touched))
 
     def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
-        """Send a sequence again after ``last``: the node has it up to there, and misses messages after that.
+        """Resend a sequence after number ``last``, because the node has reported a gap there.
 
         Raises ``ProtocolViolation``.
         """
@@ -490,7 +494,7 @@ class DurableSender:
         )
 
     def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
-        """Send again what was out to a node whose session has ended: the messages may not have arrived."""
+        """Resend the unacknowledged messages of a node whose session has ended. They may not have arrived."""
         node = self._nodes.get(node_id)
         if node is None:
             return ()
@@ -514,7 +518,7 @@ class DurableSender:
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
-        """Stop a sequence while its messages get new numbers, or send it again from its beginning."""
+        """Pause a sequence while its messages are renumbered, or resume it from its first stored message."""
         sequence = self._sequence(to_agent, priority)
         sequence.is_paused = is_paused
         return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
@@ -525,7 +529,7 @@ class DurableSender:
             yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
 
     def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
-        """The last number that a node can have got of a sequence; None if the sequence was not last sent to it."""
+        """Return the highest number that a node can have received, or None if the sequence does not go to that node."""
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
             return None
@@ -625,7 +629,7 @@ class DurableSender:
                 spans.append(entry.span)
 
     def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
-        """Let the sequence's sent spans wait again. Returns those that have expired meanwhile."""
+        """Requeue the sequence's unacknowledged spans. Returns the spans that have expired instead."""
         expired = []
         node = sequence.node
         while sequence.out:
@@ -650,7 +654,7 @@ class DurableSender:
         nodes: dict[ReceivingNode, None] = {}
         for sequence in sequences:
             if sequence.node is not None:
-                nodes[sequence.node] = None  # there may be room again
+                nodes[sequence.node] = None  # The node's window may have room again.
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
             if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
                 sequence.next_node = None
@@ -710,7 +714,7 @@ class PendingSpan:
         self.span = span
         self.attempts = span.attempts
         self.may_begin = may_begin  # the first attempt may begin before it is counted in the journal
-        self.is_poison_candidate = not may_begin  # it may have killed a process
+        self.is_poison_candidate = not may_begin  # The span may have killed a process.
         self.is_out = False
         self.is_gone = False
 
@@ -743,16 +747,16 @@ class InboundSequence:
         self.last = last  # the last number committed
         self.accepted = last  # the last number found to be new; equals ``last`` if no commit is running
         self.in_flight: deque[int] = deque()  # the last numbers of spans that are being committed
-        self.is_gap_reported = False  # of the present gap; once is enough, as the sender then sends all after it again
-        self.gap_at = 0  # the last message that came behind the present gap
-        self.undone_at = -1  # ``last`` when a commit failed
+        self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
+        self.gap_at = 0  # the first number of the latest span that arrived beyond the current gap
+        self.undone_at = -1  # the value of ``last`` when a commit failed
         self.waiting: deque[PendingSpan] = deque()
         self.gone = 0  # spans in ``waiting`` that have expired and are not removed yet
         self.out: PendingSpan | None = None  # the span that the handler has
         self.retry_at: float | None = None  # the first message is not delivered again before this time
-        # the arguments of a ``keep_assigned`` that must be applied to ``out`` when it comes back
+        # These arguments of a deferred ``keep_assigned`` are applied when the handler is done with ``out``.
         self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
-        # the sender may have given waiting messages to another agent, and is being asked until then
+        # Delivery pauses until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
     def head(self) -> PendingSpan | None:
@@ -773,7 +777,7 @@ class InboundSequence:
 
 
 class ReceivingAgent:
-    """How many spans an agent can take at once, and its sequences that have messages: higher priorities first."""
+    """An agent's concurrency slots, and its queues of sequences that have messages, by priority."""
 
     __slots__ = ("_by_priority", "_queues", "in_flight", "slots")
 
@@ -795,7 +799,7 @@ class ReceivingAgent:
         return self.in_flight > 0 or any(sequence.head() is not None for queue in self._queues for sequence in queue)
 
     def next(self) -> InboundSequence | None:
-        """Take the next sequence of the highest priority that has one; None if there is none or the agent is busy."""
+        """Pop the next sequence, highest priority first. Returns None if no sequence waits, or the agent is busy."""
         if self.in_flight >= self.slots:
             return None
         for queue in self._queues:
@@ -816,9 +820,13 @@ def ended_text(attempts: int, allowed: int) -> str:
 
 ATTEMPTS: Final = 10
 RETRY: Final = Backoff(0.1, 60.0)  # exponential; half of each pause is jitter
-UNDO_WAIT_S: Final = 1.0  # after a failed commit, until its messages are requested again: the disk may be full
-ISOLATION_S: Final = 5.0  # how long a last attempt, which may take hours, blocks candidates without any attempt
-COUNTED_AT_START: Final = 4096  # messages of a sequence; more than a process can have delivered and not deleted
+# After a failed commit, its messages are requested again only after this delay, because the disk may be full.
+UNDO_WAIT_S: Final = 1.0
+# A poison candidate's last attempt may take hours. It blocks candidates that have had no attempt only for this long.
+ISOLATION_S: Final = 5.0
+# After a restart, this many messages of each sequence have their attempt counted before delivery. The number exceeds
+# what the previous process can have delivered without committing the deletion.
+COUNTED_AT_START: Final = 4096
 
 
 class DurableReceiver:
@@ -826,9 +834,9 @@ class DurableReceiver:
 
     Inputs return effects, which must be carried out in order.
 
-    A message is checked on arrival. One that is new counts as known before it is committed, but is acknowledged and
+    A message is checked on arrival. A new message counts as known before it is committed, but is acknowledged and
     delivered only after its commit. The driver commits a sequence's messages in the order in which they were checked,
-    and none after one whose commit has failed: ``stored`` checks that.
+    and stops at the first commit that fails: ``stored`` checks that.
 
     Only the first span of each sequence is delivered, until all its messages have succeeded or failed for good. A
     message that has failed becomes a span by itself. So order is kept even when attempts fail, and a sequence whose
@@ -849,9 +857,9 @@ class DurableReceiver:
         self._touched: dict[ReceivingAgent, None] = {}  # agents that may be able to take a span now
         self._serial = 0
         self._expiring = 0  # live spans that have an expiry
-        # The sequences whose handler has a poison candidate, and whether for its last attempt.
+        # Maps each sequence that is running a poison candidate to whether this is the candidate's last attempt.
         self._candidates: dict[InboundSequence, bool] = {}
-        self._blocked: dict[InboundSequence, None] = {}  # sequences that wait for them
+        self._blocked: dict[InboundSequence, None] = {}  # sequences that wait for those candidates to end
         self._isolated_until = 0.0
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
@@ -914,7 +922,7 @@ class DurableReceiver:
         if first > checked and after > checked:
             self.gaps += 1
             if state is not None:
-                if first <= state.gap_at:  # the sender has begun again, so it has not heard of the gap
+                if first <= state.gap_at:  # The sender has started over, so it has missed the gap report.
                     state.is_gap_reported = False
                 state.gap_at = first
             return None
@@ -961,14 +969,14 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
-        """Take back messages whose commit has failed. Those checked after them must not be stored either.
+        """Roll back messages whose commit has failed. Later messages of their sequences must not be stored either.
 
         After ``UNDO_WAIT_S``, ``handle_timeout`` asks their senders to send them again.
         """
         for span in spans:
             state = self.sequences[span.sequence]
             if span.last not in state.in_flight:
-                continue  # undone together with an earlier one
+                continue  # The span was rolled back together with an earlier span.
             while state.in_flight and state.in_flight[-1] >= span.last:
                 state.in_flight.pop()
             state.accepted = state.in_flight[-1] if state.in_flight else state.last
@@ -979,7 +987,7 @@ class DurableReceiver:
     # -- handlers ------------------------------------------------------------------------------------------------------
 
     def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
-        """Set how many spans the agent takes at once; 0 if it has no handler. Spans delivered before stay with it."""
+        """Set how many spans the agent handles at once, or 0 if it has no handler. Delivered spans are unaffected."""
         found = self._agent(agent)
         found.slots = slots
         self._touched[found] = None
@@ -994,9 +1002,9 @@ class DurableReceiver:
         has_begun_next: bool = False,
         cause: RemovalCause = RemovalCause.HANDLED,
     ) -> tuple[ReceiverEffect, ...]:
-        """End a span's messages up to number ``last``: the handler has returned from them, or ``cause`` says why.
+        """End a span's messages up to number ``last``, because they were handled, or for another ``cause``.
 
-        ``has_begun_next``: the handler has begun the next message. Otherwise the rest of the span waits again.
+        Pass ``has_begun_next`` if the handler has started on the next message. Otherwise the rest is requeued.
         """
         sequence, pending = self._delivered(span)
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
@@ -1022,7 +1030,7 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
-        """Process a handler's error: it was raised at the span's first message that is not ``handled``."""
+        """Record that the handler has raised an error for the first unhandled message of a span."""
         sequence, pending = self._delivered(span)
         first = pending.span.first
         last = pending.span.last
@@ -1097,7 +1105,7 @@ class DurableReceiver:
         return spans
 
     def blocked_after(self, now: float, sequence: SequenceKey, for_s: float) -> int | None:
-        """The number behind which a sequence is blocked: by a poison candidate, or a backoff of ``for_s`` or more."""
+        """Return the number after which a poison candidate, or a backoff of at least ``for_s``, blocks a sequence."""
         state = self.sequences.get(sequence)
         if state is None or state.out is not None:
             return None
@@ -1109,7 +1117,7 @@ class DurableReceiver:
         return head.span.last if state.retry_at is not None and state.retry_at >= now + for_s else None
 
     def shorten(self, span: ReceivedSpan, last: int) -> None:
-        """Let the messages after ``last`` of a span that a handler has wait again. Suspend its sequence first."""
+        """Requeue the messages after ``last`` of a span that a handler has. Suspend the span's sequence first."""
         sequence, pending = self._delivered(span)
         if last < pending.span.first:
             pending.attempts -= 1
@@ -1261,13 +1269,14 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            pending.may_begin = True  # its next attempts are counted from now on
+            pending.may_begin = True  # Later attempts of this span are counted from now on.
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
         """Whether a poison candidate may start now. If not, its sequence is blocked until others have ended."""
         is_last = 0 < pending.attempts == self._attempts - 1
-        has_last = next(iter(self._candidates.values()), False)  # a last attempt begins alone, so it is the first
+        # A last attempt starts only when no other candidate runs, so it is always the first entry.
+        has_last = next(iter(self._candidates.values()), False)
         if (is_last and self._candidates) or (has_last and (pending.attempts or now < self._isolated_until)):
             self._blocked[sequence] = None
             return False
@@ -1323,7 +1332,7 @@ class DurableReceiver:
         return sequence, pending
 
     def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
-        """Take a sequence's span back from its handler. ``pending``: the rest of the span, which waits again."""
+        """Take a sequence's span back from its handler. ``pending`` is the rest of the span, which is requeued."""
         if sequence.out is not None:
             sequence.out.is_out = False
             sequence.out = None
