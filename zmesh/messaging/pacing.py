@@ -15,22 +15,23 @@ from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 
 T = TypeVar("T")
 
-TOKEN_S: Final = 0.00025  # A pause of this length earns one flush, which takes about a tenth of it.
+TOKEN_S: Final = 0.00025  # A pause of this length earns one flush. A flush takes about a tenth as long.
 MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
 MAX_BLOCKED_TOKENS: Final = 256  # The limit is higher for a sender that blocks the loop, since no tick flushes for it.
 BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
 BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
-YIELD_AFTER_S: Final = 0.02  # Such a sender lets the loop run when it has held it for this long.
-# Tight loops do so much later. So do handlers, because the agent's next message may start while one is suspended.
+YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
+# Tight loops and handlers yield only after this long. While a handler is suspended, its agent's next message may start.
 LATE_YIELD_AFTER_S: Final = 1.0
-DRAIN_SHARE: Final = 0.1  # A blocking sender gives large messages up to this share of its pause to leave.
-MAX_WAIT_S: Final = 0.25  # No send waits longer for a new connection, or for large messages.
-CONNECT_INTERVAL_S: Final = 1.0  # Sends share one such wait per interval, so a loop over many new peers stays fast.
+DRAIN_SHARE: Final = 0.1  # A blocking sender waits up to this fraction of its pause for large messages to be sent.
+MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
+# All sends in this interval share one wait for connections, so that a loop over many new peers stays fast.
+CONNECT_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.001
 
 
 class SendPacer:
-    """Sends occasional messages at once, and leaves those of a tight loop to be batched.
+    """Sends occasional messages immediately, and batches the messages of a tight loop.
 
     A batch is flushed in the next tick of the event loop, which never comes if the program blocks between its sends. So
     pauses between sends fill a token bucket, and each token pays for one immediate flush. When the bucket is empty,
@@ -75,7 +76,7 @@ class SendPacer:
         return True
 
     async def flush(self, result: T) -> T:
-        """Send everything that is queued, and return ``result``. The loop runs meanwhile if messages depend on it."""
+        """Send everything that is queued, and return ``result``. Yields to the event loop if sending requires that."""
         links = self._links.by_node.values()
         began = self._active_at
         self._publisher.flush()
@@ -115,7 +116,7 @@ class SendPacer:
         self._held_since = inf
 
     def _start_batching(self) -> bool:
-        """Return False if there can be no thread to end the period."""
+        """Start a batching period. Returns False if the timer thread that would end the period cannot be started."""
         if not self._timer.prepare():
             return False
         self._tokens = 1.0  # The first send after the period flushes what is left of the batch.

@@ -2,14 +2,14 @@
 
 An open request is stored in its outbox, by number, and nowhere else. So an answer costs one lookup and leaves nothing
 behind. Expired requests are found by a scan of the open requests of an outbox, but only once the earliest deadline
-since the last scan has passed. In a steady stream that is the deadline of a request answered long ago, so there is one
-scan in each timeout, which takes some 50 ns for each open request.
+since the last scan has passed. Under steady load, there is therefore one scan per timeout period. A scan takes about 50
+ns per open request.
 
-Deadlines propagate: each request carries the time that is left, which also limits the requests that its handler makes.
-Only durations are sent, so clocks need not agree. In a process a deadline is a time of the node's clock, kept in the
-context variable ``DEADLINE`` while a handler runs, so that the tasks that the handler starts have it too. It is set
-before a coroutine is awaited, and reset if that has ended without waiting (0.25 us a request together). A handler that
-is no coroutine cannot await the answer of another, and needs no deadline.
+Deadlines propagate: each request carries its remaining time, which also limits the requests that its handler makes.
+Only durations are sent, so clocks need not agree. While a handler runs, the context variable ``DEADLINE`` holds its
+deadline on the node's clock, and the handler's tasks inherit it. The variable is set before a coroutine handler starts,
+and reset if the handler finishes without suspending (0.25 us per request in all). A synchronous handler cannot await a
+reply, and needs no deadline.
 """
 
 from __future__ import annotations
@@ -58,23 +58,26 @@ TOO_LATE: Final = (
     "the deadline of the request that this handler is processing has passed, so its caller is no longer waiting"
 )
 EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"  # The gateway raises an exception of this name.
-MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
-UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
-REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
-EXPECTED: Final = "expected:"  # begins the error type where the request is at fault, and not the agent
+# The error types of FAILURE records: the agent is too slow, the node has no such agent, or the policy forbids the call.
+MAILBOX_FULL: Final = "MailboxFull"
+UNKNOWN_AGENT: Final = "UnknownAgent"
+REFUSED: Final = "Refused"
+EXPECTED: Final = "expected:"  # This prefix of an error type blames the request, and not the agent.
 INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
-# The errors that a handler can make its requester raise, if it passes requests on, as the host of an actor does.
+# A handler that forwards requests, such as the host of an actor, can pass these errors back to its caller.
 RELAYED_ERRORS: Final = {
     f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
 }
-LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl is too long for the wire
-FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
+LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # A longer timeout does not fit in a record's ttl field.
+FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
-STALL_S: Final = 0.5  # a loop that is late by more was stalled
-STALL_CHECK_S: Final = 0.1  # between two checks while silence is timed, so that the length of a stall is known
-KEEPALIVES_PER_TIMEOUT: Final = 4  # that a handler's node sends within ``idle_timeout_s``: some may be late
+STALL_S: Final = 0.5  # The event loop counts as stalled if a timer is later than this.
+# While requests are followed, a timer runs at this interval, so that the length of a stall can be measured.
+STALL_CHECK_S: Final = 0.1
+# A handler's node sends several keepalives per ``idle_timeout_s``, because some of them may be late.
+KEEPALIVES_PER_TIMEOUT: Final = 4
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
@@ -90,14 +93,14 @@ class OpenRequests:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
         self._loop = loop
-        self.times = DurationCounter()  # from a request to its answer
+        self.times = DurationCounter()  # request latencies
         self.clock = clock
         self.create_future = loop.create_future
-        self._stall = -inf, 0.0  # when this process was last stalled: the end, and the seconds
+        self._stall = -inf, 0.0  # the end time and the duration of this process's last stall
         self._statistics = statistics
-        self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
+        self._outboxes: dict[Outbox, None] = {}  # the outboxes with a finite ``earliest_deadline``
         self._followed: dict[OpenRequest, FollowedRequest] = {}
-        # Requests and others that wait for a node, with their outbox, or with the error that has closed it.
+        # Maps each wait in ``unless_dead`` to its outbox, or to the error with which that outbox has failed.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
@@ -137,10 +140,11 @@ class OpenRequests:
     def expect(
         self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
     ) -> OpenRequest:
-        """A request that the caller adds to its outbox now. A caller that stops waiting must call ``give_up``.
+        """Create a request, which the caller must add to its outbox now. To stop waiting for it, call ``give_up``.
 
-        ``spent_s`` of the ``timeout_s`` have passed in waiting for credit. The future raises ``RequestTimeout``,
-        ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items, until ``unfollow``.
+        ``spent_s`` is the part of ``timeout_s`` that was spent waiting for credit. The future raises
+        ``RequestTimeout``, ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items,
+        until ``unfollow``.
         """
         now = self.clock()
         outbox = route.outbox
@@ -229,7 +233,7 @@ class OpenRequests:
                     request.future.set_exception(_failure(reply))
                 else:
                     request.future.set_result(reply)
-            except (KeyError, asyncio.InvalidStateError):  # it has ended, or its caller is cancelled
+            except (KeyError, asyncio.InvalidStateError):  # The request has ended, or its caller was cancelled.
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
             # One measurement stands for the whole record group, because reading the clock costs as much as an answer.
@@ -238,13 +242,13 @@ class OpenRequests:
     # -- requests that are followed while they are open ----------------------------------------------------------------
 
     def until(self, timeout_s: float | None) -> float:
-        """The deadline of a request that is made now: no later than that of the handler that makes it."""
+        """Return the deadline for a new request, capped by the deadline of the current handler."""
         inherited = DEADLINE.get()
         asked = inf if timeout_s is None else self.clock() + timeout_s
         return asked if inherited is None else min(asked, inherited)
 
     def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
-        """The error of a request that timed out: after too long a silence, or at its deadline."""
+        """Return the error for a followed request that has reached its idle timeout or its deadline."""
         if self.clock() < followed.until:
             ended_at, stall_s = self._stall
             if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
@@ -308,12 +312,12 @@ class FollowedRequest:
     ) -> None:
         """The request ends at ``until``, which is ``timeout_s`` after it began, or after ``idle_s`` of silence."""
         self.until = until
-        self.timeout_s = timeout_s  # None: the request has the deadline of the handler that makes it, or none
+        self.timeout_s = timeout_s  # If None, only an inherited deadline applies.
         self.idle_s = idle_s
         self.on_progress = on_progress
-        self.sink = sink  # of a stream
-        self.items: deque[bytes] = deque()  # received, and not taken
-        self.waiter: Future[None] | None = None  # of the task that waits for an item, or for the end
+        self.sink = sink  # Only a stream has a sink.
+        self.items: deque[bytes] = deque()  # received items that the consumer has not taken yet
+        self.waiter: Future[None] | None = None  # The consumer awaits this for the next item, or the end.
 
     def deadline(self, now: float) -> float:
         """When the request ends if nothing more arrives."""
@@ -341,19 +345,21 @@ class FollowedRequest:
             return
         try:
             self.on_progress(progress)
-        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
+        except (Exception, asyncio.CancelledError):
+            # Nothing is awaited here, so a CancelledError comes from the callback, and not from a cancelled task.
             logger.exception("the on_progress callback raised an exception; the request continues")
 
     def wake(self, ended: Future[AgentMessage] | None = None) -> None:
         """Wake the waiting task: an item has arrived, or the request has ``ended``."""
         if ended is not None and not ended.cancelled():
-            ended.exception()  # retrieved here, because a consumer that has stopped does not ask for it
+            # Mark the exception as retrieved, because a consumer that has stopped will never read it.
+            ended.exception()
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
 
 
 def ttl_of(timeout_s: float) -> tuple[int, float, float]:
-    """The ``ttl_ms`` of a request with this timeout, and the range of timeouts (above, up to) that have the same.
+    """Return ``(ttl_ms, min_s, max_s)``. Every timeout with ``min_s < timeout_s <= max_s`` has this ttl.
 
     The ttl is rounded up, by a sixteenth at most. So requests that a handler makes one after the other, each with a
     little less time, share their route and their record group. A timeout that is too long for the wire has 0, which is
@@ -389,7 +395,8 @@ def without_deadline() -> Generator[None]:
 
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
-    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s  # a first request may wait for the initial sync
+    # Round the timeout, because the wait for the initial sync may have been subtracted from it.
+    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s
     error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
     error.agent_id = agent_id
     error.waited_s = timeout_s

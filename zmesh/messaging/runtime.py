@@ -21,15 +21,16 @@ from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
 from zmesh.transport.interfaces import Transports
 
 SDK: Final = "opentelemetry.sdk.trace"
-PROVIDER_S: Final = 10.0  # after the SDK's import; later, a provider is checked for only once per idle interval
+# For this long after the SDK's import, a tracer provider is polled for often. Later, it is once per idle interval.
+FAST_POLLING_S: Final = 10.0
 
 
 class NodeRuntime:
     """The services that all messaging code of a node shares. Used on the loop's thread.
 
-    Components get one ``NodeRuntime`` instead of a dozen arguments. It has
-    the node's identity, the event loop, clocks, timers, limits, the access policy, counters and the loss log. Because
-    time and sockets come only from here, the same code runs on real sockets and in the simulator.
+    Components get one ``NodeRuntime`` instead of a dozen arguments. It holds the node's identity, the event loop,
+    clocks, timers, limits, the access policy, counters and the loss log. Because time and sockets come only from here,
+    the same code runs on real sockets and in the simulator.
     """
 
     def __init__(
@@ -48,7 +49,7 @@ class NodeRuntime:
     ) -> None:
         """Without ``access`` everything is allowed.
 
-        Without a ``sealer`` no sealed message can be sent or opened. ``least_wait_s`` is that of ``Timings``.
+        Without a ``sealer``, sealed messages cannot be sent or opened. ``least_wait_s`` is the minimum for timeouts.
         """
         self.loop = loop
         self.transports = transports
@@ -63,15 +64,15 @@ class NodeRuntime:
         self.least_wait_s = least_wait_s
         self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
-        self.ended_jobs = {"done": 0, "failed": 0}  # by the workers of this node
+        self.ended_jobs = {"done": 0, "failed": 0}  # the jobs that this node's workers have finished
         self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)
         self._sdk_since = inf
         self.incidents = incidents
-        self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
-        self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
+        self.tasks = Tasks(incidents)  # These tasks are cancelled when the node leaves.
+        self.on_close: list[Callable[[], None]] = []  # These run after the tasks end, and before the links close.
         self.timers = Timers(
             loop,
             self.clock,
@@ -85,7 +86,7 @@ class NodeRuntime:
         return self.wall_ns() // 1_000_000
 
     def with_min_wait(self, wait_s: float) -> float:
-        """The timeout for an answer that usually gets ``wait_s``, raised to the configured ``least_wait_s``."""
+        """Return the timeout ``wait_s``, raised to the configured minimum ``least_wait_s``."""
         return max(wait_s, self.least_wait_s)
 
     def set_incarnation(self, incarnation: int) -> None:
@@ -103,13 +104,13 @@ class NodeRuntime:
     def _check_for_tracer(self, now: float) -> float:
         """Poll for a tracer provider, because OpenTelemetry does not announce one. Returns when to poll again.
 
-        A program that has just imported the SDK is about to set a provider, so it is polled more often. A simulated
-        program is not: it shares its process, and an import must not move any of its timers.
+        A program that has just imported the SDK is about to set a provider, so it is polled more often. Simulated nodes
+        are exempt: they share a process, and an import must not change their timing.
         """
         self.tracing.detect_provider()
         if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
             self._sdk_since = min(self._sdk_since, now)
-            if now < self._sdk_since + PROVIDER_S:
+            if now < self._sdk_since + FAST_POLLING_S:
                 return now
         return self.timers.next_idle_check(now)
 

@@ -27,10 +27,11 @@ if TYPE_CHECKING:
 
 FAILURES_IN_A_ROW: Final = 5
 WINDOW_S: Final = 10.0
-MIN_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
+MIN_OUTCOMES: Final = 20  # With fewer outcomes, the failure rate is not meaningful.
 MAX_FAILURE_RATE: Final = 0.5
 COOL_DOWN: Final = Backoff(1.0, 30.0)
-JITTER: Final = 0.1  # fraction of the cool-down: nodes whose breakers opened together must not retry together
+# A cool-down is extended by up to this fraction, so that breakers that opened together do not retry together.
+JITTER: Final = 0.1
 
 
 class BreakerState(enum.Enum):
@@ -41,7 +42,7 @@ class BreakerState(enum.Enum):
     HALF_OPEN = "half-open"  # one request at a time
 
 
-CLOSED, OPEN, HALF_OPEN = BreakerState  # an enumeration's attribute costs 100 ns in CPython 3.11
+CLOSED, OPEN, HALF_OPEN = BreakerState  # Looking up an enum member costs 100 ns in CPython 3.11.
 
 
 class Breaker:
@@ -69,7 +70,7 @@ class Breaker:
 
     @property
     def retry_at(self) -> float:
-        """When an open breaker lets a request try."""
+        """The time at which an open breaker allows a probe request."""
         return self._retry_at
 
     def state(self, now: float) -> BreakerState:
@@ -89,11 +90,12 @@ class Breaker:
         return True
 
     def ended(self, now: float, has_failed: bool | None, *, was_probe: bool, jitter: float = 0.0) -> bool:
-        """Process a request's end; None: outcome unknown. Returns whether that has opened or closed the breaker."""
+        """Record an outcome (``has_failed`` is None if unknown). Returns whether the breaker has opened or closed."""
         if was_probe:
             return self._probe_ended(now, has_failed, jitter)
         if self._is_open or has_failed is None:
-            return False  # it began earlier, so its outcome is older than the failures that opened the breaker
+            # An open breaker ignores requests that began before it opened, because their outcomes are stale.
+            return False
         self._in_a_row = self._in_a_row + 1 if has_failed else 0
         if not self._window.count(now, has_failed) and self._in_a_row < FAILURES_IN_A_ROW:
             return False
@@ -105,7 +107,7 @@ class Breaker:
         if has_failed is None:
             return False
         if has_failed:
-            # otherwise it was asked because there was no other agent: the cool-down continues
+            # A probe is sent early only if there is no other agent. Its failure does not extend the cool-down.
             if now >= self._retry_at:
                 self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
             return False
@@ -121,7 +123,7 @@ class Breaker:
 
 
 class _Window:
-    """Outcomes of the last 5 to 10 s, in two halves: the present one and the one before."""
+    """A sliding window over the outcomes of the last 5 to 10 s, kept as a current and a previous bucket."""
 
     __slots__ = ("_ends_at", "_failed", "_total")
 
@@ -155,19 +157,20 @@ class Target:
     def __init__(self, agent_id: int, node_id: str, weight: int = 1, distance: int = 0) -> None:
         self.agent_id = agent_id
         self.node_id = node_id
-        self.weight = weight  # its share under WEIGHTED
+        self.weight = weight  # the agent's share of the work under WEIGHTED
         self.distance = distance  # 0: on this node; 1: on this machine; 2: in this zone; 3: elsewhere
-        self.outstanding = 0  # requests and messages from this node that it has not answered or acknowledged
-        self.load = 0  # as last reported: its waiting messages and running handlers
+        self.outstanding = 0  # this node's requests and messages that await the agent's reply or acknowledgement
+        self.load = 0  # the agent's last reported count of waiting messages and running handlers
         self.breaker = Breaker()
 
     def __repr__(self) -> str:
         return f"Target({self.agent_id} on {self.node_id})"
 
 
-GOLDEN: Final = 0.6180339887498949  # the fractional parts of its multiples are spread as evenly as possible
-MAX_SESSIONS: Final = 10_000  # remembered sticky sessions of a capability; the least recently used one is forgotten
-MAX_REMEMBERED: Final = 4096  # cached results of RENDEZVOUS, which are computed again when forgotten
+# The fractional parts of the golden ratio's multiples are spread as evenly as possible.
+GOLDEN: Final = 0.6180339887498949
+MAX_SESSIONS: Final = 10_000  # Each capability keeps this many sticky sessions, and evicts the least recently used.
+MAX_CACHED_RENDEZVOUS_KEYS: Final = 4096
 
 T = TypeVar("T", bound=Target)
 
@@ -191,9 +194,9 @@ class Chooser(Generic[T]):
         self._seen: Sequence[T] | None = None  # the candidates from which the following fields were computed
         self._total_weights: list[int] = []
         self._near: list[T] = []
-        self._ring: list[T] = []  # the candidates twice, so that a slice can begin with any
+        self._ring: list[T] = []  # the candidates repeated twice, so that a slice can wrap around
         self._present: dict[T, None] = {}
-        self._chosen: dict[str, T] = {}  # by key, under RENDEZVOUS
+        self._rendezvous_cache: dict[str, T] = {}
         self._sessions: OrderedDict[str, T] = OrderedDict()
         self._table: dict[Choice, Callable[[Sequence[T], str], T]] = {
             Choice.ROUND_ROBIN: self._round_robin,
@@ -208,17 +211,17 @@ class Chooser(Generic[T]):
 
     def choose(self, candidates: Sequence[T], choice: Choice, key: str = "") -> T:
         if candidates is not self._seen:
-            self._work_out(candidates)
+            self._index_candidates(candidates)
         return self._table[choice](candidates, key)
 
-    def _work_out(self, candidates: Sequence[T]) -> None:
+    def _index_candidates(self, candidates: Sequence[T]) -> None:
         self._seen = candidates
         self._total_weights = list(accumulate(target.weight for target in candidates))
         lowest = min(target.distance for target in candidates)
         self._near = [target for target in candidates if target.distance == lowest]
         self._present = dict.fromkeys(candidates)
         self._ring = [*candidates, *candidates]
-        self._chosen.clear()
+        self._rendezvous_cache.clear()
 
     def _round_robin(self, candidates: Sequence[T], _key: str) -> T:
         index = self._next_index
@@ -241,7 +244,7 @@ class Chooser(Generic[T]):
         return best
 
     def _power_of_two(self, candidates: Sequence[T], _key: str) -> T:
-        """(Mitzenmacher: The Power of Two Choices in Randomized Load Balancing, 2001.)"""
+        """Choose the less loaded of two random agents (Mitzenmacher, The Power of Two Choices, 2001)."""
         random = self._rng.random
         count = len(candidates)
         if count == 1:
@@ -260,12 +263,12 @@ class Chooser(Generic[T]):
         return candidates[bisect_right(totals, int(self._fraction * totals[-1]))]
 
     def _rendezvous(self, candidates: Sequence[T], key: str) -> T:
-        chosen = self._chosen.get(key)
+        chosen = self._rendezvous_cache.get(key)
         if chosen is None:
             chosen = max(candidates, key=lambda target: rendezvous_score(target.agent_id, key))
-            if len(self._chosen) >= MAX_REMEMBERED:
-                self._chosen.clear()
-            self._chosen[key] = chosen
+            if len(self._rendezvous_cache) >= MAX_CACHED_RENDEZVOUS_KEYS:
+                self._rendezvous_cache.clear()
+            self._rendezvous_cache[key] = chosen
         return chosen
 
     def _sticky(self, candidates: Sequence[T], key: str) -> T:
@@ -282,9 +285,10 @@ class Chooser(Generic[T]):
         return self._round_robin(self._near, key)
 
 
-MIN_LATE_S: Final = 0.2  # longer than a busy event loop takes; three nodes can still be asked within a second
+# This delay exceeds the lag of a busy event loop, and still lets a request try three nodes within a second.
+MIN_LATE_S: Final = 0.2
 LATE_ROUND_TRIPS: Final = 3
-SMOOTHING_GAIN: Final = 1 / 8  # of a measurement in the smoothed round trip, as in TCP (RFC 6298)
+SMOOTHING_GAIN: Final = 1 / 8  # the weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298)
 
 
 class AckTimer:
@@ -297,8 +301,8 @@ class AckTimer:
 
     def __init__(self, min_s: float = MIN_LATE_S) -> None:
         self.late_after_s = self._min_s = min_s
-        self.waited_s = 0.0  # for an acknowledgement
-        self.idle_s = 0.0  # with nothing to acknowledge
+        self.waited_s = 0.0  # time spent waiting for an acknowledgement
+        self.idle_s = 0.0  # time spent with nothing to be acknowledged
         self._round_trip_s = 0.0
         self._acked = 1
         self._oldest_at: float | None = None
@@ -324,16 +328,18 @@ class AckTimer:
 
 
 MAX_ATTEMPTS: Final = 16  # agents asked for one request, including the first
-MAX_AT_ONCE: Final = 2  # the first, and one hedge: more would double the load just when it is high
-MAX_WHILE_LATE: Final = 4  # at once: a request whose handler blocks its loop makes each node late that it reaches
+# Only the first attempt and one hedge run at once. More hedges would multiply the load just when it is high.
+MAX_AT_ONCE: Final = 2
+# Concurrent attempts on late nodes are limited, because a handler that blocks the loop makes every node late in turn.
+MAX_WHILE_LATE: Final = 4
 
 
 class AttemptOutcome(enum.Enum):
     """The outcome of one attempt. Later members are more informative to the requester."""
 
-    LOST = "lost"  # the node or the agent is gone: another one may be asked
+    LOST = "lost"  # The node or the agent is gone, so another agent may be asked.
     TIMED_OUT = "timed_out"
-    FAILED = "failed"  # its handler raised an error, or the agent may not be asked at all
+    FAILED = "failed"  # The handler raised an error, or the request was refused.
     ANSWERED = "answered"
 
 
@@ -356,10 +362,10 @@ PlanEffect = AskAgent | FinishRequest
 
 
 class RequestPlan:
-    """Which agents an idempotent request goes to: another one if the first is lost or late, or a hedge if it is slow.
+    """Decides when an idempotent request fails over from a lost or late agent, and when a slow request is hedged.
 
-    The first answer ends it. An error raised by a handler is an answer too, unless another agent is still working on
-    the request. Attempts are numbered from 0.
+    The first answer ends the request. An error raised by a handler is an answer too, unless another agent is still
+    working on the request. Attempts are numbered from 0.
     """
 
     def __init__(self, hedge_after_s: float | None = None) -> None:
@@ -407,7 +413,7 @@ class RequestPlan:
     def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
         """Record that there is no agent left to ask for this attempt."""
         del self._open[attempt]
-        self._asked -= 1  # ``all_late`` may try again, for an agent that has come meanwhile
+        self._asked -= 1  # ``all_late`` may try again, in case a new agent has appeared.
         self._is_exhausted = True
         self._hedge_at = None
         return () if self._open else self._finish()
@@ -425,7 +431,7 @@ class RequestPlan:
         return [AskAgent(attempt)]
 
     def _finish(self) -> Sequence[PlanEffect]:
-        """Finish with the most informative outcome; with the first attempt if there was no agent at all."""
+        """Finish with the most informative outcome, or with attempt 0 if there was no agent at all."""
         self._hedge_at = None
         ended = self._ended
         return [FinishRequest(max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0))]

@@ -16,25 +16,28 @@ from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
-# The queue that the window aims at. It keeps a path busy while either process is interrupted, and delays an urgent
-# message by as much. A long path gets a queue of two round trips, so that its window stays ahead of TCP's, which
+# The bounds of the target queueing delay. A queue keeps the path busy while either process is interrupted, but also
+# delays urgent messages. A long path gets a queue of two round trips, so that its window stays ahead of TCP's, which
 # doubles in each round trip.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
-INITIAL_WINDOW_BYTES: Final = 64 * KIB  # of a path that is not measured: a quarter of a second at 2 Mbit/s
+INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
 MIN_WINDOW_BYTES: Final = 16 * KIB
 FAST_WINDOW_BYTES: Final = 256 * KIB  # a path with this window does not count as slow, even if it has a queue
-MAX_GROWTH: Final = 9  # in one round trip, because a traffic shaper lets a first burst pass at full speed
-CHUNKS_PER_WINDOW: Final = 8  # so that acknowledgements keep arriving while the window is full
-MIN_CHUNK_BYTES: Final = 4 * KIB  # the header of a chunk then costs about 2 %
+# The window's growth factor per round trip is limited, because a traffic shaper lets a first burst pass at full speed.
+MAX_GROWTH: Final = 9
+CHUNKS_PER_WINDOW: Final = 8  # Several chunks keep acknowledgements arriving while the window is full.
+MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
 MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES  # a payload up to this size is never split
-MEASURED_BYTES: Final = 8 * KIB  # less in flight says nothing about the bandwidth, and must not cost any time
+# With fewer bytes in flight, frames are not measured: they say nothing about the bandwidth, and measuring takes time.
+MEASURED_BYTES: Final = 8 * KIB
 TIMESTAMP_STEP_S: Final = 0.001  # the resolution of the timestamps in frames
-OVERLOAD_FACTOR: Final = 1.5  # a queue this many times as long as the target ends all earlier measurements
+OVERLOAD_FACTOR: Final = 1.5  # If the queue exceeds its target by this factor, earlier estimates are discarded.
 MEMORY_S: Final = 2.0  # a measurement counts for at least this long, and at most twice as long
-BASE_S: Final = 20.0  # the queue is drained this often to measure the path again, which costs a round trip
-STALL_S: Final = 1.0  # without an acknowledgement; a path of 64 kbit/s delivers the first chunk in this time
-QUEUED_STALL_S: Final = 3.0  # the same on a path that has just had a queue, where acknowledgements can be that late
+BASE_S: Final = 20.0  # A persistent queue is drained this often to remeasure the path, which costs a round trip.
+# A peer is stalled after this long without an acknowledgement. Even 64 kbit/s deliver the first chunk in this time.
+STALL_S: Final = 1.0
+QUEUED_STALL_S: Final = 3.0  # The limit is higher on a path with a recent queue, which delays acknowledgements.
 
 
 class _Mode(enum.Enum):
@@ -44,9 +47,9 @@ class _Mode(enum.Enum):
 
 
 class _SentFrame(Struct, gc=False):
-    end: int  # the number after its last record
+    end: int  # the number after the frame's last record
     sent_at: float
-    in_flight_bytes: int  # with this frame
+    in_flight_bytes: int  # including this frame
     oldest_at: float  # when the oldest frame in flight was sent
     oldest_bytes: int
 
@@ -58,8 +61,9 @@ class CongestionWindow:
     al., 2016). Each acknowledgement gives a lower bound of the bandwidth, so the largest recent estimate is used. On a
     fast path the window soon exceeds the receiver's credit, and has no effect.
 
-    The queue is measured in one direction, with the peer's timestamps, as in LEDBAT (RFC 6817). Round trips alone would
-    mistake a queue on the way back for an own one, and acknowledgements that leave it together for a fast path.
+    The queue is measured in one direction, with the peer's timestamps, as in LEDBAT (RFC 6817). Round trips alone could
+    not tell a queue on the return path from an outbound queue, and a burst of delayed acknowledgements would look like
+    a fast path.
 
     A peer that stops acknowledging gets no limit, unless its path is known to be slow: a program can then send as much
     as the credit allows, and is not blocked by a short outage.
@@ -86,7 +90,7 @@ class CongestionWindow:
     )
 
     def __init__(self) -> None:
-        self.measured: deque[_SentFrame] = deque()  # call ``acknowledged`` only while it has frames
+        self.measured: deque[_SentFrame] = deque()  # Call ``acknowledged`` only while this is not empty.
         self._mode = _Mode.MEASURING
         self._valid_from = -inf  # frames that were sent earlier are not measured
         self._progress_at = -inf
@@ -94,20 +98,22 @@ class CongestionWindow:
         self._restart()
 
     def _forget_path(self) -> None:
-        # Call ``sent`` only with at least this much in flight. A connection's first frames show its round trip.
+        # Call ``sent`` only with at least this many bytes in flight. The threshold starts at 0, so that the first
+        # frames of a connection measure its round-trip time.
         self.measured_from_bytes = 0
         self._base_s = inf  # the round trip without a queue
         self._base_at = -inf  # when a frame last met no queue
         self._draining_since = inf
-        self._one_way_base_s = inf  # the same for the way to the peer, plus the difference between the two clocks
-        self._base_bytes = MAX_NUMBER  # the least that was in flight: these times include its transmission
+        self._one_way_base_s = inf  # the one-way delay without a queue, plus the offset between the two clocks
+        # This is the fewest bytes in flight at any measurement. Both base delays include their transmission time.
+        self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
         self._recent_bytes = 0  # the largest window that was estimated in this period
-        self._earlier_bytes = 0  # in the period before
+        self._earlier_bytes = 0  # the largest estimate of the previous period
         self._period_ends_at: float | None = None
-        self._draining_since = inf  # the window is minimal until the path is measured again
-        self._queued_since: float | None = None  # since when frames have waited in a queue of the path
+        self._draining_since = inf  # While a queue is being drained, the window is minimal.
+        self._queued_since: float | None = None  # when frames began to queue up on the path
         self._resize(INITIAL_WINDOW_BYTES)
 
     def _resize(self, window_bytes: int) -> None:
@@ -137,7 +143,7 @@ class CongestionWindow:
             self._restart()
 
     def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
-        """Record a frame whose records end before ``end``. The last two arguments describe the oldest one in flight."""
+        """Record a frame whose records end before ``end``. ``oldest_*`` describe the oldest frame in flight."""
         if not self.measured:
             self._progress_at = now
         self.measured.append(_SentFrame(end, now, in_flight_bytes, oldest_at, oldest_bytes))
@@ -168,7 +174,7 @@ class CongestionWindow:
         self.measured_from_bytes = MEASURED_BYTES
         queued_s = one_way_s - self._one_way_base_s
 
-        # A burst shows the bandwidth long before it fills the path: by how far its frames were spread out.
+        # The spacing with which a burst's frames arrive reveals the bandwidth, long before the path is full.
         spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
         spread_bytes = in_flight - max(frame.oldest_bytes, self._base_bytes)
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
@@ -178,14 +184,14 @@ class CongestionWindow:
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
-        queued_s = min(queued_s, round_trip_s)  # more means that the peer's clock was set
+        queued_s = min(queued_s, round_trip_s)  # A larger value means that the peer's clock has jumped.
         if estimate >= FAST_WINDOW_BYTES:
             self._queued_since = None
         elif self._queued_since is None and queued_s > target_s / 2:
             self._queued_since = now
         if min(queued_s, round_trip_s - self._base_s) > OVERLOAD_FACTOR * target_s:
-            self._recent_bytes = self._earlier_bytes = 0  # they were too high, or the path has become slower
-        # A queue that persists may be a path that has become longer. Only an empty queue tells them apart.
+            self._recent_bytes = self._earlier_bytes = 0  # The estimates were too high, or the path has slowed down.
+        # A persistent delay is either a queue or a longer path. Only draining the queue shows which.
         if queued_s <= target_s / 2:
             self._base_at = now
         elif now - self._base_at > (MEMORY_S if queued_s > 2 * target_s else BASE_S):

@@ -40,13 +40,14 @@ from zmesh.messaging.protocol.progress import Progress as Progress
 FLAG_PROBE: Final = 1  # asks for an immediate acknowledgement
 FLAG_REWIND: Final = 2  # records are missing: send again from the number ``ack`` on
 FLAG_ACK_NOW: Final = 4  # the sender waits for the ack of these records
-FLAG_RESET: Final = 8  # the sender rejects ``receiver_session``, the receiver's session: begin a new one
+FLAG_RESET: Final = 8  # The sender rejects ``receiver_session``, so the receiver must begin a new session.
 KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
 _AgentId = Annotated[int, Meta(ge=0)]  # MessagePack itself limits it to 64 bits
-SEALED: Final = 6  # added to the message type of a sealed message; only for nodes whose record has ``has_policies``
+# This is added to the type of a sealed message. Only nodes whose record has ``has_policies`` understand it.
+SEALED: Final = 6
 _MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 _Priority = Annotated[int, Meta(ge=0, le=3)]
 _Ttl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
@@ -75,10 +76,9 @@ class Kind(enum.IntEnum):
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: see ``plumtree_codec.py``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
-    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has
-    # ``max_unicast_bytes``
+    # Published messages (``topic_codec.py``). They are sent only to nodes whose record has ``max_unicast_bytes``.
     UNICAST = 17
-    # messages between different agents: see ``split_interleaved``; only for peers that announce ``takes_interleaved``
+    # Messages between several pairs of agents (``split_interleaved``), for peers that announce ``takes_interleaved``.
     INTERLEAVED = 18
 
 
@@ -137,11 +137,11 @@ class TracedRecordGroup(RecordGroup):
 
 
 class MultiTraceRecordGroup(TracedRecordGroup):
-    """A record group whose messages may each have a trace that is not sampled.
+    """A record group whose messages may each belong to a different unsampled trace.
 
-    Then ``parents`` has their ``traceparent``.
+    ``parents`` then holds the ``traceparent`` header of each message.
 
-    Nodes that do not know this element take all messages for parts of ``trace``, which is that of the first.
+    Earlier versions ignore ``parents``, and assign all messages to ``trace``, the trace of the first message.
     """
 
     parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
@@ -183,7 +183,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
     version: int
     sender_session: _Number
-    receiver_session: _Number  # as far as the sender knows it; 0 if it does not
+    receiver_session: _Number  # 0 if the sender does not know the receiver's session yet
     first: _Number
     ack: _Number
     limit: _Number
@@ -197,9 +197,9 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 class BundleFrame(Frame):
     """A frame with an age and a bundle. Nodes that do not support bundles read a plain ``Frame``.
 
-    ``age_ms`` is the time since it was encoded, if it had to wait or was sent again. ``bundle`` has the sizes of the
-    payloads of its first records, which are in the attachment, one behind the other. In a frame without records it is
-    empty, and says that the sender accepts bundles.
+    ``age_ms`` is the time since the frame was encoded, if it was delayed or resent. ``bundle`` lists the payload sizes
+    of the first records, whose payloads are concatenated in the attachment. In a frame without records, an empty
+    ``bundle`` announces that the sender accepts bundles.
     """
 
     age_ms: _Number = 0
@@ -207,7 +207,7 @@ class BundleFrame(Frame):
 
 
 class FeatureFrame(BundleFrame):
-    """A frame with all its elements. Only one without records has these, which say what its sender accepts."""
+    """A frame that announces the optional formats that its sender accepts. Only frames without records do so."""
 
     takes_interleaved: bool = False
 
@@ -236,11 +236,12 @@ class TracedTopicRecordGroup(TopicRecordGroup):
 class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """A record group whose priority may not be NORMAL.
 
-    All record groups of a frame have the same, and earlier versions ignore it.
+    All record groups of a frame have the same priority. Earlier versions ignore the priority.
     """
 
     priority: _Priority = 1
-    after: _Number = 0  # from HIGH on: the first number of the topic's last frame with this priority or a higher one
+    # For HIGH and above, this is the first number of the topic's previous frame with at least this priority.
+    after: _Number = 0
 
 
 class EncodedTopicRecordGroup(RankedTopicRecordGroup):
@@ -260,7 +261,7 @@ class TopicFrame(msgspec.Struct, array_like=True, gc=False):
 
 
 class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of a broadcast that its user has set. Without them they are derived from its number and frame."""
+    """The fields of a broadcast that the user has set. By default, they are derived from its number and frame."""
 
     message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
     timestamp: _Timestamp
@@ -291,7 +292,7 @@ class _Failure(msgspec.Struct, array_like=True):
 
 
 class _DetailedFailure(_Failure):
-    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]  # of an error that a function lists
+    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]  # the data of a function's declared error
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -303,7 +304,7 @@ _details_decoder = LateDecoder(_DetailedFailure)
 _elements_decoder = LateDecoder(list[msgspec.Raw])
 _AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
 
-# Whether the record groups of a kind have correlations. A tuple by kind, because each frame is checked.
+# Whether each kind of record has correlations. This is a tuple indexed by kind, because every frame needs the lookup.
 _HAS_CORRELATIONS: Final = tuple(
     Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
     for kind in range(max(Kind) + 1)
@@ -311,7 +312,7 @@ _HAS_CORRELATIONS: Final = tuple(
 _STREAM = Kind.STREAM  # looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11
 _MESSAGE = Kind.MESSAGE
 _INTERLEAVED = Kind.INTERLEAVED
-ADDRESS_FIELDS: Final = 3  # of an INTERLEAVED message: ``to_agent``, ``from_agent`` and ``message_type``
+ADDRESS_FIELDS: Final = 3  # An INTERLEAVED message's address is ``to_agent``, ``from_agent`` and ``message_type``.
 
 
 def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
@@ -330,10 +331,10 @@ def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
 
 
 def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
-    """The MESSAGE record groups that an INTERLEAVED one stands for, from the record at the index ``start`` on.
+    """Split an INTERLEAVED record group into MESSAGE record groups, beginning at record index ``start``.
 
-    Each comes with the index of its first record. ``correlations`` has the *address* of one record after the other. The
-    last address applies to all remaining records.
+    Each group is yielded with the index of its first record. ``correlations`` holds the records' *addresses*,
+    concatenated. The last address applies to all remaining records.
     """
     addresses = record_group.correlations or []
     payloads = record_group.payloads
@@ -387,7 +388,7 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
 
 
 def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
-    """Explain why a frame could not be decoded. Another version is reason enough, as its layout may differ."""
+    """Explain why a frame could not be decoded. A version mismatch is reported first, because layouts may differ."""
     try:
         _check_version(_version_decoder.decode(data).version)
     except ProtocolViolation as violation:
@@ -532,27 +533,29 @@ _NodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
 # Ids that nodes derive from names, sessions and numbers may be longer than those that users choose.
 _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
-MAX_ASKED: Final = 4096  # records in one question about outcomes, as many as a frame has
+MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
 
 
 class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks for the outcome of a record of this session, once it has been handled or lost."""
 
     number: _Number
-    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # for so many from ``number`` on; earlier versions ignore it
+    # The question covers this many records, starting at ``number``. Earlier versions ignore the count.
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
 class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """The answer: "handled", "forgotten" if the receiver no longer knows, or the cause of the loss."""
+    """Answers ``AskOutcome`` with "handled", "forgotten" (the outcome is no longer known), or the cause of a loss."""
 
     number: _Number
     outcome: _ShortText
     detail: _Detail
-    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # it is that of so many; only if the question had a count
+    # The outcome applies to this many records. The count is set only if the question had a count.
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
 class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """A full mailbox has dropped ``count`` records of the session in the other direction, from ``number`` on."""
+    """Tells a sender that a full mailbox has dropped ``count`` of its records, starting at ``number``."""
 
     number: _Number
     count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
@@ -586,18 +589,18 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     cause: _ShortText
     when_ms: _Timestamp
     detail: _Detail
-    trace_id: _ShortText = ""  # of the OpenTelemetry trace to which it belongs, if known
+    trace_id: _ShortText = ""  # the message's OpenTelemetry trace, if known
 
 
-MAX_REFUSALS: Final = 100  # in one report
-MAX_POLICIES: Final = 64  # of a history, in one report
+MAX_REFUSALS: Final = 100  # the limit for each list of refusals in a report
+MAX_POLICIES: Final = 64  # the limit for the policy history in a report
 
 
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
 
     ticket: _Number
-    # Earlier versions ignore the following fields, and those behind ``refusals`` in the next two control messages.
+    # Earlier versions ignore the following fields, and the fields after ``refusals`` in the next two messages.
     wants_history: bool = False
     wanted: _Number = 0  # the number of a policy in the history
 
@@ -607,19 +610,19 @@ _OwnRefusals = Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFU
 
 
 class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """The answer: the policy's number, 0 for none, and for administrators the refusals with their counts."""
+    """Answers ``AskPolicy`` with the policy's number (0 for none). Administrators also get the refusal counts."""
 
     ticket: _Number
     number: _Number
     refusals: _Refusals = []
-    would_refuse: _Refusals = []  # allowed, unlike by the policy that is observed beside the one in force
-    would_allow: _Refusals = []  # refused, unlike by that policy
+    would_refuse: _Refusals = []  # acts that were allowed, and that the dry-run policy would refuse
+    would_allow: _Refusals = []  # acts that were refused, and that the dry-run policy would allow
     history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
-    wanted: bytes = b""  # as it was signed
+    wanted: bytes = b""  # the requested policy, in its signed form
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """What the policy with this number has refused the sender's machine, from a node that leaves: acts and counts."""
+    """A departing node's report of the acts that policy ``number`` has refused its machine, with their counts."""
 
     number: _Number
     refusals: _OwnRefusals
@@ -627,7 +630,7 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
     would_allow: _OwnRefusals = []
 
 
-# Checkpoints: the ends of audit logs, which nodes countersign for each other. One has at most 4,096 bytes, usually 700.
+# A checkpoint is the end of an audit log, countersigned by another node. Its size is about 700 bytes, at most 4,096.
 # Like AskPolicy, these control messages are only for nodes whose record has ``has_policies``.
 
 MAX_CHECKPOINTS: Final = 12
@@ -645,7 +648,7 @@ class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False
 
 
 class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Asks for the checkpoints of that node's audit logs that the receiver has signed. See ``CheckpointReport``."""
+    """Asks for the checkpoints that the receiver has signed for ``node_id``. See ``CheckpointReport``."""
 
     ticket: _Number
     node_id: _NodeName
@@ -656,15 +659,15 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
     """Signed checkpoints (``zmesh/security/auditing/verify.py``).
 
-    Empty if the sender keeps no log, or signed recently.
+    The list is empty if the sender keeps no audit log, or has signed recently.
     """
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    refusal: _Detail | None = None  # why the reset was not accepted, or ""; None if the sender has seen none
+    refusal: _Detail | None = None  # why the reset was rejected; "" if it was accepted, None if no reset was seen
 
 
-MAX_REPORTED: Final = 100  # peers, and agents, in one report, which is one record
+MAX_REPORTED: Final = 100  # Each list in a report is limited, so that the report fits in one record.
 
 
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
@@ -674,16 +677,16 @@ class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11
 
 
 class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """The answer, with the names of ``Statistics``. A receiver ignores names that it does not know."""
+    """Answers ``AskActivity``. The keys are field names of ``Statistics``, and a receiver ignores unknown keys."""
 
     ticket: _Number
     numbers: Annotated[dict[_ShortText, _Number], Meta(max_length=256)]
-    # the total in us, and the classes
+    # Each histogram consists of its total in microseconds, and its bucket counts.
     durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
     sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]  # records since the session began
     # For each agent: the messages received, and how many of them are waiting or being handled.
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
-    # Lasting faults: kind, since when, source and reason. None from a node that does not know them.
+    # Each problem has a kind, a start time, a source and a reason. Earlier versions send no problems, which gives None.
     problems: Annotated[list[tuple[_ShortText, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = (
         None
     )
@@ -695,12 +698,12 @@ MAX_REPORTED_MEMBERS: Final = 1024  # memberships in one control message
 
 
 class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An agent's membership in a group, or in all groups of a pattern, directly or in a queue; or its end."""
+    """Reports that an agent has joined or left a group or a pattern, either directly or in a queue group."""
 
     group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
     agent_id: _AgentId
     queue: Annotated[str, Meta(max_length=256)] = ""
-    has_fixed_id: bool = True  # its program has chosen its id, so that it returns with the same one
+    has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
     is_present: bool = True
 
 
@@ -709,10 +712,10 @@ class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13)
 
 
 class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
-    """The answer, in several control messages if it is long, and then each change."""
+    """Answers ``AskMembers``, in several parts if the list is long. Each later change is reported the same way."""
 
     members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
-    is_last: bool = True  # of an answer
+    is_last: bool = True  # whether this is the last part of the answer
 
 
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
@@ -727,7 +730,7 @@ class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
 
 
 class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
-    """The answer, when the work is done or the time is over: the rest of the work, with the names of ``Unfinished``."""
+    """Answers ``AskDrain`` when the node is drained or time is up. ``left`` has the fields of ``Unfinished``."""
 
     ticket: _Number
     left: Annotated[dict[_ShortText, _Number], Meta(max_length=16)]
@@ -755,7 +758,7 @@ class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
 
 
 class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
-    """The answer, newest first, as many as fit into one record. Empty if the sender may not administer the mesh."""
+    """Answers ``AskLosses`` with the newest losses that fit in one record. Only administrators get any."""
 
     ticket: _Number
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
@@ -772,12 +775,12 @@ class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
 
 
 class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
-    """A part of the answer: entries as JSON, newest first. Empty if the sender may not administer the mesh."""
+    """One part of the answer to ``AskAudit``: JSON entries, newest first. Only administrators get any."""
 
     ticket: _Number
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
-    error: _Detail = ""  # with the last part: why entries are missing
+    error: _Detail = ""  # The last part may explain why entries are missing.
 
 
 # The next control messages are only for nodes whose record has ``supports_rulings``.
@@ -792,12 +795,12 @@ class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22)
 
 
 class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
-    """The answer: the digests of the rulings that are in force, and of those on the disk."""
+    """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
 
     ticket: _Number
     digest: _Digest
     stored: _Digest  # 0 if the file cannot be read
-    cannot_store: bool = False  # its last attempt has failed
+    cannot_store: bool = False  # The node's last attempt to store its rulings has failed.
 
 
 class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
@@ -808,7 +811,7 @@ class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
 
 
 class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
-    """The answer: signed entries (``security/ca/inventory.py``), and the index of the next one, or 0 at the end."""
+    """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
 
     ticket: _Number
     entries: bytes = b""
@@ -838,7 +841,7 @@ class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
 
 
 class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
-    """What a replica of the Raft store has, and which voters it knows (docs/spec/12-shared-state.md)."""
+    """The log position of a Raft replica, and the voters that it knows (docs/spec/12-shared-state.md)."""
 
     name: str
     group_id: bytes
@@ -853,7 +856,7 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
-    """Asks a node for the state of its replicas, and first to recover the store from the replica ``recover``."""
+    """Asks a node for the state of its replicas. With ``recover``, it first recovers the store from that replica."""
 
     ticket: _Number
     recover: ReplicaState | None = None
@@ -867,14 +870,14 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     refusal: _Detail = ""
 
 
-SUPPORTS_HISTORY: Final = "supports_history"  # among the numbers of an ``ActivityReport``
+SUPPORTS_HISTORY: Final = "supports_history"  # a key in ``ActivityReport.numbers``
 
 
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
 
     ticket: _Number
-    epoch: _Number  # of the last report; 0 if there was none
+    epoch: _Number  # the epoch of the last report, or 0 if there was none
     after: _Number  # the last revision in the reports of that epoch
 
 
@@ -991,7 +994,7 @@ def decode_control(data: bytes) -> ControlMessage:
 # process that has numbered a message.
 
 JOURNAL_ID_BYTES: Final = 16
-MAX_DURABLE_BATCH: Final = 4096  # messages in one batch; sequences or messages in one acknowledgement
+MAX_DURABLE_BATCH: Final = 4096  # the limit for the messages in a batch, and for each list in an acknowledgement
 MAX_ERROR_CHARS: Final = 4096
 
 _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
@@ -1012,8 +1015,8 @@ class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
     payload: bytes
     # Earlier versions ignore the following fields, here and in ``DurableBatchAck``.
-    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # to which it was published
-    is_reassignable: bool = False  # the sender keeps it until it is handled, and may give it to another agent
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the group to which the message was published
+    is_reassignable: bool = False  # The sender keeps the message until it is handled, and may reassign it.
 
 
 class TracedDurableRecord(DurableRecord, frozen=True):
@@ -1022,18 +1025,18 @@ class TracedDurableRecord(DurableRecord, frozen=True):
     trace: TraceHeaders | None = None
 
 
-MAX_TARGET_CHARS: Final = 4096  # of the string that names a capability or a queue
+MAX_TARGET_CHARS: Final = 4096  # A target is the string that names a capability or a queue group.
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What applies to the messages of a batch from index ``at`` on, until the next options."""
+    """Options that apply to the messages of a batch from index ``at`` up to the next options."""
 
     at: _Number
-    producer_id: _Number  # of the process that has numbered them; 0 if it is not known
+    producer_id: _Number  # the process that numbered the messages, or 0 if unknown
     oldest: _Number  # the sender has no message of their sequence below this number
     target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""  # the capability or queue, if reassignable
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
-    is_poison_candidate: bool = False  # a node was lost while it had them
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # each message's earlier attempts at other agents
+    is_poison_candidate: bool = False  # A node was lost while it had these messages.
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose work items the sender has taken over
     encoding: Encoding = Encoding.BYTES
 
@@ -1064,10 +1067,12 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     journal_id: _JournalId
     messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
-    producer_id: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the options
+    # This identifies the sender's process. Earlier versions omit and ignore this field and ``options``.
+    producer_id: _Number = 0
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # ``options`` then index these
-    may_defer_outcomes: bool = False  # probably nobody waits for them, so they may share a later ack
+    # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
+    spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    may_defer_outcomes: bool = False  # Probably nobody waits for the outcomes, so they may join a later ack.
 
 
 class _ReceivedDurableBatch(DurableBatch, frozen=True):
@@ -1090,8 +1095,9 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: _SequenceNumber
     outcome: Annotated[str, Meta(max_length=40)]
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
-    producer_id: _Number = 0  # of the message
-    count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1  # more only to nodes with ``supports_durable_spans``
+    producer_id: _Number = 0  # the process that numbered the messages
+    # A count above 1 is sent only to nodes with ``supports_durable_spans``.
+    count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1
 
 
 class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1102,13 +1108,13 @@ class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     producer_id: _Number
     first: _Number
     last: _Number
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``DurableBatchAck.attempts``
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # used only in ``DurableBatchAck.attempts``
 
 
 class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The messages of a sequence, up to ``last``, that the receiver must still handle, as inclusive ranges.
 
-    The sender has given the others to other agents.
+    The sender has reassigned the remaining messages to other agents.
     """
 
     to_agent: _AgentId
@@ -1120,7 +1126,7 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The answer to the batches of one journal, and the exchange in both directions about reassignable messages.
+    """Acknowledges the batches of one journal. Both sides also use it to negotiate about reassignable messages.
 
     It reports up to which number each sequence is stored (``acked``), where messages are missing, and which were
     handled.
@@ -1130,22 +1136,24 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # all messages of these sequences up to ``last`` have ended
+    # All messages of these sequences up to ``last`` have ended.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # Answered by ``assignments`` or ``ended``.
+    # Asks for the state of these sequences. A sender answers with ``assignments``, and a receiver with ``ended``.
     asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # From the sender of the messages.
+    # The sender states which messages the receiver must still handle.
     assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # duplicates up to ``last``, of an earlier producer: unlike ``acked``, this says nothing about the end of the
-    # sequence
+    # The messages up to ``last`` are duplicates from an earlier producer. Unlike ``acked``, this says nothing about
+    # where the sequence ends.
     duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # the sequence has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
+    # The receiver has different messages under these numbers, so the sender must renumber its messages.
     conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # of reassignable messages
-    # from the sender, who would give messages to other agents: answered by ``gone``, ``attempts`` and ``released``
+    # The receiver reports how many attempts these reassignable messages have had.
+    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The sender wants to reassign messages. The receiver answers with ``gone``, ``attempts`` and ``released``.
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # have ended here, or were handed on
-    # no message after ``last`` has begun, and none begins before the sender has sent ``assignments``
+    # These messages have ended at the receiver, or the receiver has passed them on.
+    gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # The receiver has started no message after ``last``, and starts none until it gets ``assignments``.
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1180,7 +1188,7 @@ def _checked_length(span: DurableSpan) -> int:
 
 
 def _is_countable(message_id: str, count: int) -> bool:
-    """Whether an id ends with a colon and a hexadecimal number, and ``count`` ids from it on are short enough."""
+    """Whether an id ends with a colon and a hexadecimal number, and ``count`` consecutive ids fit the size limit."""
     prefix, _, digits = message_id.rpartition(":")
     try:
         first = int(digits, 16)
@@ -1199,7 +1207,7 @@ def decode_durable_ack(data: bytes) -> DurableBatchAck:
 
 # Retained messages. They are sent among the ``repairs`` of a frame (docs/spec/05-broadcast.md).
 
-RETAINED: Final = b"r"  # the first byte of an encoded ``RetainedPage``, where a topic frame has the ``g`` of its group
+RETAINED: Final = b"r"  # An encoded ``RetainedPage`` starts with this byte, and a group's topic frame with ``g``.
 
 
 class RetainedRecord(msgspec.Struct, array_like=True, gc=False):

@@ -1,8 +1,8 @@
-"""The cached routes of messages, whatever their options and their destination.
+"""The route cache, which is the fast path for sending a message to an agent or a capability.
 
 A message's *options* are its type, priority, ttl, encoding and trace. A sender keeps the route of its last message to
-each agent. The next message with the same options uses it, and joins its record group. One with other options gets a
-new route to the same outbox. Neither has to look up the agent, and only options that are new are checked.
+each agent. The next message with the same options reuses the route, and joins the same record group. A message with
+other options gets a new route to the same outbox. Neither case looks up the agent, and only new options are validated.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router
 from zmesh.messaging.validation import check_destination, check_options
 from zmesh.security.crypto.session_keys import SessionKey
 
-MESSAGE: Final = Kind.MESSAGE  # looked up once: it is on the hot path
-MAX_CAPABILITY_ROUTES: Final = 1024  # capabilities, each with its key, whose routes one agent remembers
-MAX_STREAK: Final = 64  # messages in a row to one agent
-EVENNESS: Final = 4  # a stretch is at most a quarter of what each agent has had without a pause, and one message
-PAUSE_S: Final = 0.1  # longer than a wait for credit takes
-UNENDING: Final = 1 << 30  # the key alone decides
+MESSAGE: Final = Kind.MESSAGE  # This alias avoids an attribute lookup on the hot path.
+MAX_CAPABILITY_ROUTES: Final = 1024  # One agent caches routes for this many pairs of capability and key.
+MAX_STREAK: Final = 64  # A streak is a run of consecutive messages to the same agent.
+# A streak has at most one message plus 1/EVENNESS of the messages that each agent has received since the last pause.
+EVENNESS: Final = 4
+# A gap of this length between sends counts as a pause. Waits for credit are normally shorter.
+PAUSE_S: Final = 0.1
+UNLIMITED_STREAK: Final = 1 << 30  # the length of a streak if the routing key alone determines the agent
 
 
 class SealedRoute(NamedTuple):
@@ -31,19 +33,19 @@ class SealedRoute(NamedTuple):
 
     route: Route
     key: SessionKey
-    message_type: MessageType  # as the sender gave it; the route's is marked as sealed
+    message_type: MessageType  # the type that the sender gave, without the route's "sealed" flag
 
 
 class MessageRoutes:
-    """The routes of one agent, or those of ``AgentNetwork.send_message``, until the mesh changes."""
+    """The cached routes of one agent, or of ``AgentNetwork.send_message``. They are valid until the mesh changes."""
 
-    __slots__ = ("_others", "by_agent", "by_capability", "max_bytes", "sealed")
+    __slots__ = ("_traced_or_full", "by_agent", "by_capability", "max_bytes", "sealed")
 
     def __init__(self, max_message_bytes: int) -> None:
-        self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
-        # ``Agent.send`` appends to these without a further check, so none has a trace or leads to a full mailbox.
+        self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # Larger messages take the slow path.
+        # ``Agent.send`` uses these routes unchecked, so none of them may have a trace or lead to a full mailbox.
         self.by_agent: dict[object, Route] = {}
-        self._others: dict[object, Route] = {}  # those that do
+        self._traced_or_full: dict[object, Route] = {}
         self.by_capability: dict[object, CapabilityRoute] = {}
         self.sealed: dict[int, SealedRoute] = {}
 
@@ -67,14 +69,14 @@ class MessageRoutes:
             check_destination(to)
             found = self.by_capability.get(to)
             return None if found is None else found.send(payload, priority, ttl_ms, message_type, encoding, trace)
-        route = (self.by_agent.get(to) if trace is None else None) or self._others.get(to)
+        route = (self.by_agent.get(to) if trace is None else None) or self._traced_or_full.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
         route = with_options(route, from_agent, priority, ttl_ms, message_type, encoding, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
-        (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._others)[to] = route
+        (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._traced_or_full)[to] = route
         if label is None:
             return Receipt(outbox, outbox.append(route, payload))
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
@@ -88,7 +90,7 @@ class MessageRoutes:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Receipt | None:
-        """Seal and append a message that has the options of the one before it. Returns None if that is not possible."""
+        """Seal and append a message with the same options as the last. Returns None if it needs the slow path."""
         found = self.sealed.get(to) if type(to) is int else None
         if found is None or type(payload) is not bytes:
             return None
@@ -103,32 +105,32 @@ class MessageRoutes:
         return Receipt(route.outbox, route.outbox.append(route, key.seal(payload)))
 
     def remember(self, route: Route) -> None:
-        """Cache the route of a message by id."""
+        """Cache the route of a message that is addressed to an agent id."""
         is_plain = route.trace is None and route.to_agent not in route.outbox.full_mailboxes
-        (self.by_agent if is_plain else self._others)[route.to_agent] = route
+        (self.by_agent if is_plain else self._traced_or_full)[route.to_agent] = route
 
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
-        """Cache the choices for a capability from now on."""
+        """Create the cached route to a capability, unless it exists."""
         if to not in self.by_capability:
             if len(self.by_capability) >= MAX_CAPABILITY_ROUTES:
-                self.by_capability.clear()  # most are probably for sessions, each with its own key
+                self.by_capability.clear()  # Most entries probably have per-session keys.
             self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.max_bytes)
 
     def forget(self, to: int) -> None:
         """Discard the route to an agent, and those of all capabilities."""
         self.by_agent.pop(to, None)
-        self._others.pop(to, None)
+        self._traced_or_full.pop(to, None)
         self.by_capability.clear()
 
     def clear(self) -> None:
         self.by_agent.clear()
-        self._others.clear()
+        self._traced_or_full.clear()
         self.sealed.clear()
         self.by_capability.clear()
 
 
 def take_room(route: Route) -> bool:
-    """Whether a message need not wait. If its mailbox is full, it then counts against what the receiver allows."""
+    """Return whether a message can be sent now. If its mailbox is full, charge it to the receiver's allowance."""
     outbox = route.outbox
     if outbox.budget <= 0 and outbox.closed is None:
         outbox.flush()  # perhaps only the frame is full, and there is credit
@@ -145,7 +147,7 @@ def with_options(
     encoding: Encoding,
     trace: TraceHeaders | None,
 ) -> Route:
-    """``route`` if it has these options, else a new route to the same agent. Raises ``UsageError``."""
+    """Return ``route`` if it has these options, or else a new route to the same agent. Raises ``UsageError``."""
     is_alike = (
         priority is route.priority
         and message_type is route.message_type
@@ -161,13 +163,12 @@ def with_options(
 
 
 class CapabilityRoute:
-    """The sends of one agent to one capability, at nearly the speed of sends by id.
+    """Sends one agent's messages to one capability, nearly as fast as to an agent id.
 
     Successive messages to one agent share a record group in the frame, which costs several times less than a record
     group for each. So the longer an agent sends without a pause, the more messages in a row go to the same destination:
-    one at a time at first, and later up to a quarter of what each destination has had, at most ``MAX_STREAK``. A
-    message with other options ends such a streak. A change of the mesh ends this object, and the next send makes
-    another.
+    one at a time at first, and later up to a quarter of the messages that each destination has received, at most
+    ``MAX_STREAK``. A message with other options ends such a streak. This object is discarded when the mesh changes.
     """
 
     __slots__ = (
@@ -194,8 +195,8 @@ class CapabilityRoute:
         self._routes: dict[Destination, Route] = {}
         self._destination: Destination | None = None
         self._route: Route | None = None
-        self._streak = self._left = 0  # messages in a row for the chosen agent, and how many are left to send
-        self._sent = 0  # since the last pause, before those in a row
+        self._streak = self._left = 0  # the length of the current streak, and how much of it is left
+        self._sent = 0  # messages sent since the last pause, excluding the current streak
         self._chosen_at = 0.0
 
     def send(
@@ -207,7 +208,7 @@ class CapabilityRoute:
         encoding: Encoding,
         trace: TraceHeaders | None,
     ) -> Receipt | None:
-        """As ``MessageRoutes.try_send``, to the chosen agent."""
+        """Append a message for the chosen agent. Returns None if the message is large, or has to wait."""
         if type(payload) is not bytes:
             return None
         size = len(payload)
@@ -261,7 +262,7 @@ class CapabilityRoute:
         self._route = route
         self._routes[destination] = route
         if self._capability.choice in KEYED:
-            self._streak = UNENDING
+            self._streak = UNLIMITED_STREAK
         else:
             now = self._router.clock()
             if now - self._chosen_at > PAUSE_S:

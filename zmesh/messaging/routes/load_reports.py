@@ -1,4 +1,4 @@
-"""``LoadReports``: how busy agents are. Heartbeats carry that between nodes, and the router reads it."""
+"""``LoadReports`` tracks how busy agents are. Heartbeats carry the loads between nodes, and the router reads them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import Loads
 
-LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most
+LOADS_INTERVAL_S: Final = 0.1  # Heartbeats are never more frequent than this.
 
 
 class LoadChannel(Protocol):
@@ -22,11 +22,11 @@ class LoadChannel(Protocol):
         """Report how busy agents of this node are."""
 
     def loads_of(self, node_id: str) -> Loads:
-        """The loads in the node's last heartbeat to this one."""
+        """Return the loads in the last heartbeat that was received from a node."""
 
 
 class LoadReports:
-    """Reports this node's busiest agents ten times a second while it works, and knows the reports of other nodes."""
+    """Reports this node's busiest agents ten times per second while any is busy, and reads other nodes' reports."""
 
     def __init__(
         self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadChannel, choosable: Callable[[], Iterable[int]]
@@ -49,11 +49,11 @@ class LoadReports:
         return now if current else inf
 
     def report_of(self, node_id: str) -> Loads:
-        """The loads in a node's last heartbeat. Unless it is empty, each heartbeat brings another object."""
+        """Return the loads in a node's last heartbeat. Each nonempty report is a new object."""
         return self._control.loads_of(node_id)
 
     def load_of(self, agent_id: int, node_id: str) -> int:
-        """An agent's waiting messages and running handlers. One that its node does not report counts as idle."""
+        """Return an agent's count of waiting messages and running handlers. An unreported agent counts as idle."""
         if node_id != self._node_id:
             return dict(self.report_of(node_id)).get(agent_id, 0)
         if agent_id not in self._mailboxes:

@@ -30,9 +30,10 @@ from zmesh.transport.interfaces import Loads
 logger = logging.getLogger("zmesh.messaging.routing")
 
 
-MAX_AWAITED_LINKS: Final = 64  # links whose credit one sender waits for at once
-CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that grants concurrency slots
-# After so many idle intervals a load counts as 0. Else an agent that is avoided, and so never answers, stays avoided.
+MAX_AWAITED_LINKS: Final = 64  # A sender waits for credit on at most this many links at once.
+CONCURRENCY_KEY: Final = "function.concurrency"  # An agent that grants concurrency slots has this metadata key.
+# A reported load expires after this many idle intervals. Otherwise an avoided agent would never reply with a lower
+# load, and would be avoided forever.
 LOAD_EXPIRY_INTERVALS: Final = 3
 KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
@@ -64,11 +65,11 @@ class Destination(Target):
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
         self.incarnation = incarnation
-        self.limit = 0  # its concurrency if it grants slots; else 0
+        self.limit = 0  # the agent's concurrency limit, or 0 if it grants no slots
         self.loaded_at = -inf  # when ``load`` was set
-        self.report: Loads = ()  # of its node, as last read
-        self.outbox: Outbox | None = None  # until the mesh changes
-        self.sent: deque[tuple[Outbox, int, int]] = deque()  # messages not known to be acknowledged: last, how many
+        self.report: Loads = ()  # the last load report that was read from the agent's node
+        self.outbox: Outbox | None = None  # cached until the mesh changes
+        self.sent: deque[tuple[Outbox, int, int]] = deque()  # unacknowledged batches: (outbox, last number, count)
 
     def settle(self) -> None:
         """Subtract the messages that are acknowledged by now from the outstanding ones."""
@@ -78,7 +79,7 @@ class Destination(Target):
 
 
 class _Pool:
-    """The candidates for one capability. None if the mesh has changed, so that they must be determined again."""
+    """The candidates for one capability. ``candidates`` is None after a change of the mesh, until it is refilled."""
 
     __slots__ = ("admitted", "candidates", "chooser", "punctual")
 
@@ -93,7 +94,7 @@ class Router:
     """The client-side load balancer of a node.
 
     For each capability, the router gets the candidates from the registry, once after each change of the mesh. For each
-    choice it leaves out those with an open circuit breaker or a late node, and applies the caller's strategy
+    choice it leaves out the candidates with an open circuit breaker or a late node, and applies the caller's strategy
     (``protocol/balancing.py``) to the rest. Callers report each request with ``begin`` and ``ended``, which keeps the
     breakers and the counts of outstanding requests up to date.
     """
@@ -110,12 +111,12 @@ class Router:
         self.clock = runtime.clock
         self._statistics = runtime.statistics
         self._access = runtime.access
-        # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
+        # The seed differs for each start of a node, but is the same when a simulation is repeated.
         self._rng = Random(f"{runtime.node_id} {runtime.incarnation}")
-        self._pools: dict[str | tuple[str, str], _Pool] = {}  # by capability, or by group and queue
+        self._pools: dict[str | tuple[str, str], _Pool] = {}  # keyed by capability, or by (group, queue)
         self._destinations: dict[tuple[int, str], Destination] = {}
-        self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
-        self._broken: dict[Destination, None] = {}  # whose breaker is not closed
+        self._sending: dict[Destination, None] = {}  # the destinations with unacknowledged messages
+        self._broken: dict[Destination, None] = {}  # the destinations whose circuit breaker is open or half-open
         self.slow_peers = SlowPeerDetector(runtime, links)
         self._timers = runtime.timers
         runtime.timers.add(self._check_slow_peers)
@@ -143,7 +144,7 @@ class Router:
                 raise UnknownAgent(
                     f"the request has already been tried on every active agent with the capability {capability.name!r}"
                 )
-        # A key stays with its agent through a short delay.
+        # Keyed strategies ignore late nodes on the first attempt, so that a short delay does not move a key.
         if self.slow_peers.nodes and (excluding or choice not in KEYED):
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
@@ -213,7 +214,7 @@ class Router:
         return offered
 
     def choose_open(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
-        """Choose an agent for a message. One whose link and mailbox have room is preferred, unless a key decides."""
+        """Choose an agent for a message. Unless a key decides, prefer an agent whose link and mailbox have room."""
         chosen = self.choose(capability, from_agent)
         outbox = self.outbox_to(chosen)
         if has_room(outbox, chosen.agent_id) or capability.choice in KEYED:
@@ -291,7 +292,7 @@ class Router:
         return pool.admitted
 
     def _punctual(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
-        """The candidates whose node is not late, or all if there is none."""
+        """Return the candidates whose node is not late, or all candidates if every node is late."""
         punctual = [candidate for candidate in candidates if candidate.node_id not in self.slow_peers.nodes]
         if not punctual:
             return candidates
@@ -302,12 +303,12 @@ class Router:
     # -- load and circuit breakers -------------------------------------------------------------------------------------
 
     def begin(self, destination: Destination) -> bool:
-        """Count a request to this agent. Returns whether it tests a breaker that was open."""
+        """Count a request to this agent. Returns whether the request is the probe of an open circuit breaker."""
         destination.outstanding += 1
         return bool(self._broken) and destination.breaker.begin()
 
     def ended(self, destination: Destination, has_failed: bool | None, *, was_probe: bool) -> None:
-        """Count the end of a request to this agent. ``has_failed`` is None if it says nothing about the agent."""
+        """Record the end of a request. ``has_failed`` is None if the outcome says nothing about the agent's health."""
         destination.outstanding -= 1
         breaker = destination.breaker
         now = self.clock()
@@ -339,7 +340,7 @@ class Router:
                 self._read_loads(now)
 
     def _read_loads(self, now: float) -> None:
-        """Bring all loads up to date. A heartbeat wakes no node at rest, so whoever uses them asks first."""
+        """Refresh all loads. They are read on demand, because a heartbeat does not wake an idle event loop."""
         self._loads_due = now + LOADS_INTERVAL_S
         for destination in self._destinations.values():
             agent_id = destination.agent_id
@@ -347,7 +348,8 @@ class Router:
             report = self._loads.report_of(node_id)
             if node_id == self._runtime.node_id:
                 destination.load = self._loads.load_of(agent_id, node_id)
-            elif report is not destination.report:  # an answer may be newer than a report that was read before
+            elif report is not destination.report:
+                # Apply each report only once, because a reply may have brought a newer load since.
                 destination.report = report
                 destination.loaded_at = now
                 destination.load = self._loads.load_of(agent_id, node_id)
@@ -382,7 +384,7 @@ class Router:
     # -- views ---------------------------------------------------------------------------------------------------------
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
-        """See ``AgentNetwork.routes``."""
+        """Return the load and the circuit breaker of each agent, for ``AgentNetwork.routes``."""
         self.settle()
         now = self.clock()
         self._read_loads(now)
@@ -391,7 +393,7 @@ class Router:
             agent_id = agent.agent_id
             node_id = agent.node_id
             known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, 0)
-            if known.incarnation == 0:  # nothing was sent to it, and its reports are not followed
+            if known.incarnation == 0:  # This agent was never a candidate, so its load is not tracked.
                 known.load = self._loads.load_of(agent_id, node_id)
             breaker = known.breaker.state(now).value
             info = RouteInfo(agent_id, node_id, agent.weight, known.load, known.outstanding, breaker)
@@ -420,4 +422,4 @@ def _key(capability: Capability, from_agent: int) -> str:
 
 CHOICES: Final = dict.fromkeys(Choice)
 UNKEYED: Final = frozenset(Choice).difference(KEYED)
-COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # they count messages that are not acknowledged
+COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # These strategies count unacknowledged messages.

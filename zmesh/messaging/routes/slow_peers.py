@@ -1,7 +1,7 @@
 """Finds the nodes that are late with their acknowledgements, long before the membership suspects them.
 
-``SlowPeerDetector`` checks the links periodically while something is open, so sending and receiving cost nothing more.
-``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
+``SlowPeerDetector`` checks the links periodically while acknowledgements or replies are outstanding, so it adds no cost
+to sending and receiving. ``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
 """
 
 from __future__ import annotations
@@ -18,21 +18,24 @@ from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
 from zmesh.messaging.runtime import NodeRuntime
 
 LONGEST_STEP_S: Final = 2 * TICK_S  # if this node was stalled, acknowledgements may wait unread in its sockets
-MIN_WAIT_DIVISOR: Final = 30  # of ``least_wait_s``: machines that are known to stall get a second
-WATCHER_S: Final = 1e-4  # between two rounds of the watchers, for each: thousands must not keep the loop busy
-ACKNOWLEDGED_FACTOR: Final = 3  # for a request that the node has acknowledged: repeating it wastes the work done so far
+# A node is never late before ``least_wait_s`` divided by this. That gives a second to machines known to stall.
+MIN_WAIT_DIVISOR: Final = 30
+# Each watcher adds this much to the interval between notifications, so that thousands cannot keep the loop busy.
+WATCHER_S: Final = 1e-4
+# An acknowledged request waits this many times as long, because repeating it would waste the work done so far.
+ACKNOWLEDGED_FACTOR: Final = 3
 
 
 class SlowPeerDetector:
-    """The links whose peers are late, and the requests that would rather ask another node then."""
+    """Tracks which peers are late, and notifies the requests that could fail over to another node."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
-        self.nodes: dict[str, None] = {}  # that are late now; others may read it
-        self.watchers: dict[Callable[[], None], None] = {}  # called again and again while some node is late
+        self.nodes: dict[str, None] = {}  # the nodes that are late now
+        self.watchers: dict[Callable[[], None], None] = {}  # callbacks that run repeatedly while any node is late
         self._links = links
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
         self._timers: dict[Outbox, AckTimer] = {}
-        # inf while nothing is open
+        # The time of the last check, or inf while nothing is outstanding.
         self._checked_at = inf
         self._watched_at = runtime.clock()
 
@@ -43,7 +46,7 @@ class SlowPeerDetector:
         return timer is not None and timer.waited_s >= factor * timer.late_after_s
 
     def check(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Update the set of late nodes, and notify the watchers. Returns when to call this again."""
         step_s = TICK_S if self._checked_at == inf else min(now - self._checked_at, LONGEST_STEP_S)
         self._checked_at = now
         before = self._timers
@@ -56,7 +59,7 @@ class SlowPeerDetector:
             if timer.waited_s >= timer.late_after_s:
                 nodes[link.node_id] = None
             elif self.watchers and timer.idle_s >= self._min_s:
-                _ask_for_a_sign(link)
+                _probe(link)
         has_changed = nodes != self.nodes
         self.nodes = nodes
         if nodes and (has_changed or now - self._watched_at >= WATCHER_S * len(self.watchers)):
@@ -73,7 +76,7 @@ def _owes_answers(link: Link) -> bool:
     return bool(link.requests or link.waiting_senders or link.full_mailboxes)
 
 
-def _ask_for_a_sign(link: Link) -> None:
+def _probe(link: Link) -> None:
     """Give a node that owes answers something to acknowledge: it may have stopped after it got the requests."""
     if link.closed is None and _owes_answers(link):
         link.request_outcome(0)  # no record has this number

@@ -1,4 +1,4 @@
-"""The path of every request, whatever its options and its destination.
+"""Sends requests to agents and capabilities, with any combination of options.
 
 ``RequestSettings`` holds the options as one value, which is validated once and serves as a key of the route cache.
 """
@@ -28,9 +28,9 @@ from zmesh.messaging.rpc.slot_requests import ANY_AGENT, SlotRequester
 from zmesh.messaging.validation import check_hedge, check_options, check_seconds
 from zmesh.registry.initial_sync import InitialSync
 
-MAX_SETTINGS: Final = 256  # combinations of options that a process remembers as checked
-MAX_ROUTES: Final = 4096  # that one agent remembers for its requests
-MIN_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was chosen, only as its timeout ran out
+MAX_SETTINGS: Final = 256  # A process caches this many validated combinations of options.
+MAX_ROUTES: Final = 4096  # An agent caches this many routes for its requests.
+MIN_TIMEOUT_S: Final = 0.001  # A request gets this timeout if finding its agent has used up all its time.
 
 
 @exported_from("zmesh")
@@ -56,7 +56,7 @@ class RequestOptions(TypedDict, total=False):
 
 
 class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
-    """The options that many requests share. A timeout and ``on_progress`` often differ from one to the next."""
+    """The options that many requests share. The timeout and ``on_progress`` are left out, because they often vary."""
 
     kind: Kind = Kind.REQUEST
     priority: MessagePriority = MessagePriority.NORMAL
@@ -67,11 +67,11 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
 
 
 def settings_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> RequestSettings:
-    """Raises ``UsageError``, and ``TypeError`` for an unknown option."""
+    """Validate options, and return them as settings. Raises ``UsageError``, or ``TypeError`` for an unknown option."""
     try:
         return _checked_settings(kind, priority, **options)
     except TypeError:
-        pass  # if a value has no hash, the checks say what is wrong with it
+        pass  # A value may be unhashable. The uncached call below raises a clearer error.
     return _checked_settings.__wrapped__(kind, priority, **options)
 
 
@@ -90,7 +90,7 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s, encoding)
 
 
-# While the node starts, waits until the destination is known, for at most so many seconds. Returns how long it waited.
+# Waits, up to a timeout in seconds, until a starting node knows the destination. Returns how long it waited.
 UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
 
 
@@ -115,7 +115,7 @@ class Requester:
     ) -> None:
         """``outbox_to`` returns the outbox to a live agent, and registers ``routes`` for invalidation."""
         self.agent_id = agent_id
-        # By agent, settings and ttl; until the mesh changes.
+        # Routes are cached by agent, settings and ttl, until the mesh changes.
         self.routes: dict[tuple[int, RequestSettings, int], Route] = {}
         self.runtime = plane.runtime
         self.requests = plane.requests
@@ -127,7 +127,7 @@ class Requester:
         self._peers = peers
         self._check_open = check_open
         self._outbox_to = outbox_to
-        self._ttl = ttl_of(inf)  # of the last request
+        self._last_ttl = ttl_of(inf)
 
     # -- to one agent --------------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Requester:
         on_progress: OnProgress | None,
         chosen: Destination | None = None,
     ) -> AgentMessage:
-        """The answer of an agent. If the router has ``chosen`` it, the router hears how the request has ended."""
+        """Send a request, and return its reply. If the router has ``chosen`` the agent, report the outcome to it."""
         followed = request = has_failed = None
         if on_progress is not None or settings.idle_s < inf:
             followed = FollowedRequest(self.requests.clock() + timeout_s, settings.idle_s, on_progress, None, timeout_s)
@@ -163,14 +163,15 @@ class Requester:
                 self.requests.unfollow(request)
             if chosen is not None:
                 self.router.ended(chosen, has_failed, was_probe=was_probe)
-            del request  # Its error would keep this frame, and that of the caller.
+            # Break the reference cycle through the future's exception, which would keep the stack frames alive.
+            del request
         return answer
 
     def open_at_once(
         self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None = None
     ) -> OpenRequest | None:
-        """What ``open`` does if the route is cached and nothing makes the request wait; else None."""
-        ttl_ms, min_s, max_s = self._ttl
+        """Send a request on the fast path. Returns None if the route is not cached, or the request has to wait."""
+        ttl_ms, min_s, max_s = self._last_ttl
         route = self.routes.get((to, settings, ttl_ms))
         if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
             return None
@@ -207,8 +208,8 @@ class Requester:
         return request
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
-        self._ttl = ttl_of(timeout_s)
-        key = (to, settings, self._ttl[0])
+        self._last_ttl = ttl_of(timeout_s)
+        key = (to, settings, self._last_ttl[0])
         trace = self._tracing.headers()
         route = self.routes.get(key)
         if route is None or route.outbox.closed is not None or trace is not None:
@@ -233,16 +234,17 @@ class Requester:
         return route
 
     async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
-        """Wait until a request may be appended. A large one is sent here, piece by piece: then return its number."""
+        """Wait until a request may be appended. A large request is sent here in chunks, and its number is returned."""
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
-            return await outbox.send_large(route.copy(), data, None, offset)  # it uses up the ttl of its route
+            # The route is copied, because ``send_large`` reduces its ttl.
+            return await outbox.send_large(route.copy(), data, None, offset)
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
         return None
 
     async def traced(self, to: int | Capability, data: bytes, answer: Awaitable[AgentMessage]) -> AgentMessage:
-        """Await the answer to a request in a span."""
+        """Await the reply to a request inside a tracing span."""
         with self._tracing.request(to, self.agent_id, data):
             return await answer
 
@@ -251,8 +253,8 @@ class Requester:
     async def ask_any(
         self, to: Capability, data: bytes, settings: RequestSettings, timeout_s: float, on_progress: OnProgress | None
     ) -> AgentMessage:
-        """Like ``ask``. If the chosen agent was closed before it could begin, another one gets the request."""
-        if not self.routes:  # a closed agent has none
+        """Send a request to any agent with a capability. If that agent closes before starting on it, try another."""
+        if not self.routes:  # A closed agent has no routes.
             self._check_open()
         router = self.router
         clock = self.requests.clock

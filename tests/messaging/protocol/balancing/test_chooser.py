@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zmesh.base.model import Choice
-from zmesh.messaging.protocol.balancing import MAX_REMEMBERED, MAX_SESSIONS, Chooser, Target, rendezvous_score
+from zmesh.messaging.protocol.balancing import (
+    MAX_CACHED_RENDEZVOUS_KEYS,
+    MAX_SESSIONS,
+    Chooser,
+    Target,
+    rendezvous_score,
+)
 
 KEYS = [f"user-{number}" for number in range(2000)]
 
@@ -137,7 +143,7 @@ def test_every_node_gives_a_key_to_the_same_agent() -> None:
 def test_remembered_keys_are_bounded() -> None:
     three, one = targets(3), chooser()
     empty = len(pickle.dumps(one))
-    for number in range(MAX_REMEMBERED):
+    for number in range(MAX_CACHED_RENDEZVOUS_KEYS):
         one.choose(three, Choice.RENDEZVOUS, f"{number:9}")
     full = len(pickle.dumps(one)) - empty
     one.choose(three, Choice.RENDEZVOUS, "one more")
