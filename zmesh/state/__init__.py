@@ -2,8 +2,8 @@
 
 There are two stores. The *weak* store splits its keys into 64 shards and keeps each on three nodes. Its values are
 CRDTs, so any node can write at any time, even in a partition, and all copies converge. It serves the consistency levels
-EVENTUAL, CAUSAL and QUORUM. The *strong* store is a linearizable key-value store like etcd, replicated with Raft. It
-serves STRONG, and the locks, elections and jobs of other components. docs/reference/state.md has the details, and
+EVENTUAL, CAUSAL and QUORUM. The *Raft* store is a replicated, linearizable key-value store like etcd. It serves STRONG,
+and the locks, elections and jobs of other components. docs/reference/state.md has the details, and
 docs/design/10-shared-state.md the design.
 
 - ``api/``: the public classes that nodes and clients have in common

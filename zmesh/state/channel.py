@@ -1,8 +1,9 @@
 """Messages between the stores of nodes. Each is a STATE record for one of the services below.
 
 An urgent message is sent at once, even beyond the link's credit: it is small, and a caller waits for it. Other messages
-are sent in order, when the link has room. So are larger urgent ones while the path is congested, so that a burst of
-writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the Raft log.
+are sent in order, when the link has room. While the path is congested, larger urgent messages are queued too, so that a
+burst of writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the
+Raft log.
 """
 
 from __future__ import annotations
@@ -23,9 +24,12 @@ from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.runtime import NodeRuntime
 
-MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
-SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
-LOG_STREAM: Final = -1  # Raft's entries and snapshots; the stream of a watch is its number
+# If more than this is queued for one node, the waiting messages are dropped.
+MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024
+# An urgent message up to this size, such as a heartbeat, a vote or a lease renewal, bypasses any congestion.
+SMALL_BYTES: Final = 2048
+# This stream carries Raft's entries and snapshots. A watch uses its own number as its stream.
+LOG_STREAM: Final = -1
 JOBS_STREAM: Final = -2
 
 
@@ -37,7 +41,7 @@ class Service(enum.IntEnum):
     RAFT = 2
     STRONG = 3  # commands to the Raft store, and their results
     MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
-    JOBS = 5  # between the workers of a durable function and their dispatcher
+    JOBS = 5  # messages between the workers of a durable function and their dispatcher
 
 
 class _StateQueue:
@@ -80,7 +84,7 @@ class Channel:
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
         """``link_to`` returns the link to a node, and makes it on first use."""
-        # called with a node's name if the last messages to that node, or from it, may be lost
+        # These callbacks get a node's name when recent messages to or from that node may have been lost.
         self.on_lost: list[Callable[[str], None]] = []
         self._is_leaving = False
         self._runtime = runtime
@@ -98,8 +102,8 @@ class Channel:
     def send(self, node_id: str, service: Service, payload: bytes, *, is_urgent: bool = False, stream: int = 0) -> None:
         """Send a message without waiting. It arrives at most once; ``on_lost`` is called if it may be lost.
 
-        A small urgent message overtakes queued ones, except those of the same ``stream``, if it has one. Raft messages
-        are soon outdated: while the connection is lost, they are dropped, and not kept for the next one.
+        A small urgent message overtakes queued messages, except within the same nonzero ``stream``. Raft messages soon
+        become stale, so they are dropped while the link is reconnecting.
         """
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
@@ -111,7 +115,8 @@ class Channel:
         is_next = not stream or stream not in queue.streams
         if has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
             queue.link.append(queue.route, data)
-            if is_raft:  # it has gathered its entries, and the other disk must not wait for this one
+            if is_raft:
+                # Raft has already batched its entries. Send now, so that both nodes fsync in parallel.
                 queue.link.flush_soonest()
         elif queue.queued_bytes + len(data) > MAX_QUEUED_BYTES:
             queue.drop_waiting()
@@ -135,7 +140,8 @@ class Channel:
         return any(link.sending.in_flight_bytes > SMALL_BYTES or link.inbound.reassembly.held_bytes for link in links)
 
     def _queue_to(self, node_id: str) -> _StateQueue:
-        link = self._link_to(node_id)  # first, since a new link can end the queue
+        # Get the link first, because creating a link can discard the queue.
+        link = self._link_to(node_id)
         queue = self._queues.get(node_id)
         if queue is None or queue.link is not link:
             if queue is not None:
@@ -174,7 +180,7 @@ class Channel:
         return inf  # a link that is closed wakes the timers
 
     def session_renewed(self, node_id: str) -> None:
-        """Report that this node or the other has given up their session, and has forgotten what it was asked for."""
+        """Report a possible loss, because one of the two nodes has reset their session and dropped its requests."""
         queue = self._queues.get(node_id)
         if queue is not None and queue.link.closed is not None:
             del self._queues[node_id]

@@ -33,12 +33,13 @@ from msgspec.structs import replace
 from zmesh.errors import check
 
 SHARDS: Final = 64
-BUCKETS: Final = 64  # of each shard: so that two stores of 100,000 keys compare 25 keys if one differs
-MAX_SUM: Final = (1 << 63) - 1  # of one replica's part of a counter: a signed integer of MessagePack
+# Each shard has this many hash buckets. If two stores of 100,000 keys differ in one key, they compare about 25 keys.
+BUCKETS: Final = 64
+MAX_SUM: Final = (1 << 63) - 1  # One replica's part of a counter must fit in a signed MessagePack integer.
 MAX_KEY_CHARS: Final = 512
-# a user's 1 MiB, its writer's name, and the versions that the writer had seen
+# A value holds up to 1 MiB of user data, its writer's name, and the versions that the writer had seen.
 MAX_VALUE_BYTES: Final = (1024 + 128) * 1024
-MAX_REPLICA_ID_CHARS: Final = 104  # a node's name, "~", and 8 more
+MAX_REPLICA_ID_CHARS: Final = 104  # a node's name, "~", and 8 more characters
 
 # -- items, in memory, on disks and on the wire: their limits are checked when they are decoded ------------------------
 
@@ -48,7 +49,7 @@ _Positive = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Sum = Annotated[int, Meta(ge=-MAX_SUM, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
 _ReplicaId = Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
-VectorClock = dict[_ReplicaId, _Positive]  # by replica: its last write that was seen
+VectorClock = dict[_ReplicaId, _Positive]  # maps each replica to the counter of its last write that was seen
 
 
 class ItemKind(enum.IntEnum):
@@ -65,7 +66,7 @@ class ItemKind(enum.IntEnum):
 
 
 class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
-    """Identifies one write: the ``counter``-th of a replica in a shard. Dots are never used twice."""
+    """Identifies one write in a shard, by its replica and that replica's write counter. Dots are never reused."""
 
     replica_id: _ReplicaId
     counter: _Positive
@@ -76,18 +77,20 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
 
     dot: Dot
     kind: ItemKind
-    name: _Bytes  # a set's element or a map's field; else empty
-    value: _Bytes | _Sum  # a number only for counters
+    name: _Bytes  # a set's element or a map's field, and empty for other kinds
+    value: _Bytes | _Sum  # Only counters store a number.
     stamp: Count  # hybrid logical time
-    expires_ms: Count  # since the epoch; 0: never
-    version: Count  # of a versioned value: 1 + the highest that it replaces; of a counter: the first write in its sum
-    clock: tuple[Dot, ...]  # of a versioned value: the last write of each replica that its writer had seen
+    expires_ms: Count  # ms since the epoch, or 0 for never
+    # A versioned value stores 1 + the highest version that it replaces. A counter stores the dot counter of the first
+    # write in its sum.
+    version: Count
+    clock: tuple[Dot, ...]  # Versioned values store each replica's last write that their writer had seen.
 
     def is_alive(self, now_ms: int) -> bool:
         return not self.expires_ms or now_ms < self.expires_ms
 
 
-Items = Mapping[Dot, CrdtItem]  # of one key
+Items = Mapping[Dot, CrdtItem]  # the items of one key
 
 
 class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
@@ -95,21 +98,23 @@ class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
 
     key: Key
     added: tuple[CrdtItem, ...]
-    removed: tuple[Dot, ...]  # these have no item any more, or never had one: a removal is a write too
+    # These dots have no item. They include the dots of the removals themselves, since a removal is a write too.
+    removed: tuple[Dot, ...]
 
 
-Delta: TypeAlias = tuple[KeyDelta, ...]  # of one shard
+Delta: TypeAlias = tuple[KeyDelta, ...]  # the changes to one shard
 
 
 # -- a shard -----------------------------------------------------------------------------------------------------------
 
 NO_ITEMS: Final[Items] = MappingProxyType({})
-LEAP: Final = 1 << 20  # more writes than a forgotten process can have made without sending them to another node
-SHORT_BYTES: Final = 24  # longer names of rows are hashed
+# After a disk rollback, the dot counter skips this far ahead: more writes than a process can have left unsent.
+LEAP: Final = 1 << 20
+SHORT_BYTES: Final = 24  # A longer item name is hashed in its row key.
 
 
 class ItemRow(NamedTuple):
-    """A row on the disk: a key's items with one kind and name, as one element of a set. No items: delete the row."""
+    """A row on disk: a key's items with one kind and name, such as one set element. An empty row is deleted."""
 
     key: str
     kind: ItemKind
@@ -134,7 +139,7 @@ class Commit(NamedTuple):
     """The data to write to the disk in one transaction."""
 
     rows: tuple[ItemRow, ...]
-    context: CausalContext  # of the whole shard; must not be changed
+    context: CausalContext  # the whole shard's context, which callers must not modify
     last_counter: int  # must be kept when the shard is dropped
 
 
@@ -142,32 +147,32 @@ class Committed(NamedTuple):
     """The result of a commit: data that may now be sent to other nodes."""
 
     delta: Delta  # this replica's own writes
-    follow_ups: tuple[Any, ...]  # those given to ``after_commit``
+    follow_ups: tuple[Any, ...]  # the objects that were passed to ``after_commit``
 
 
 class Shard:
-    """A replica's copy of one shard. ``last_counter`` is the counter of its last dot here, ever.
+    """A replica's copy of one shard. ``last_counter`` is the highest dot counter that the replica has ever used.
 
     A change is made in memory first, and is visible on this node at once. ``begin_commit`` returns the data to write to
-    the disk; after ``committed`` it may be sent to other nodes. Messages to them are made from ``committed_items``,
-    ``committed_context`` and ``hashes``, which exclude everything that a crash could still undo. So a dot never gets
-    two contents, although its counter is only as durable as its item.
+    the disk; after ``committed`` it may be sent to other nodes. Outgoing messages are made from ``committed_items``,
+    ``committed_context`` and ``hashes``, which exclude everything that a crash could still undo. So other nodes never
+    see one dot with two different items, although its counter is only as durable as its item.
 
-    Until a commit begins, a write of this replica is amended in place: a counter that counts a million times between
-    two commits makes one item.
+    Until a commit begins, a write of this replica is amended in place: a million increments of a counter between two
+    commits produce one item.
     """
 
     def __init__(self, replica_id: str, last_counter: int = 0) -> None:
         self.replica_id = replica_id
         self.last_counter = last_counter
         self.context = CausalContext()
-        self.committed_context = CausalContext()  # replaced, never changed
-        self.hashes = BucketHashes()  # of the committed items
+        self.committed_context = CausalContext()  # This object is replaced, never modified.
+        self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
-        self.followers: dict[str, list[PartChanges]] = {}  # by key
+        self.followers: dict[str, list[PartChanges]] = {}  # the change trackers of each key
         self._sums: dict[str, int] = {}  # amounts added to counters since the last commit began
         self._sums_before: dict[str, int] = {}  # this replica's earlier sums of the same counters
-        self._frozen_counter = last_counter  # dots up to this one may be on a disk, and are not amended
+        self._frozen_counter = last_counter  # Dots up to this counter may be on disk, and must not be amended.
         self.was_rolled_back = False  # the disk has lost writes of this replica that others know
         self._changes = ChangeLog()
         self._committing: ChangeLog | None = None
@@ -297,7 +302,7 @@ class Shard:
         self.remove(key, list(self.items(key)))
 
     def expire(self, now_ms: int) -> list[str]:
-        """Remove items that have expired by then. Returns the changed keys. All copies do so, and it uses no dot."""
+        """Remove expired items, and return the changed keys. Every copy does this itself, so no dot is used."""
         keys: dict[str, None] = {}
         while self._expiries and self._expiries[0][0] <= now_ms:
             _, key, dot = heappop(self._expiries)
@@ -305,7 +310,7 @@ class Shard:
             item = key_items.items.get(dot) if key_items is not None else None
             if key_items is None or item is None or not item.expires_ms:
                 continue
-            if item.expires_ms > now_ms:  # it was amended
+            if item.expires_ms > now_ms:  # The item was amended with a later expiry.
                 heappush(self._expiries, (item.expires_ms, key, dot))
                 continue
             self._changes.of(key).drop(dot, self._drop(key, key_items, dot), is_own=True)
@@ -314,7 +319,7 @@ class Shard:
         return list(keys)
 
     def continue_as(self, last: Dot) -> None:
-        """Write as another replica from now on. No other node may, and all its writes up to ``last`` must be here."""
+        """Switch to the replica id of ``last``. No other node may use that id, and all its writes must be here."""
         self.replica_id = last.replica_id
         self.last_counter = last.counter
         self._frozen_counter = last.counter
@@ -334,20 +339,20 @@ class Shard:
         return tuple(changes)
 
     def join_key(self, key: str, items: Iterable[CrdtItem], context: CausalContext) -> Delta:
-        """Join another replica's items of a key, and its context as far as it is about the key. Returns the changes."""
+        """Merge another replica's items of one key. Its ``context`` reveals removed items. Returns the changes."""
         present = {item.dot: item for item in items}
         gone = tuple(dot for dot in self.items(key) if dot not in present and context.covers(dot))
         return self.join((KeyDelta(key, tuple(present.values()), gone),))
 
     def join_context(self, context: CausalContext) -> None:
-        """Add the other copy's context. Compare all its items before: what is missing then was removed."""
+        """Merge another copy's context. Merge all its items first, or the missing items will count as removed."""
         if not self.context.includes(context):
             self._skip_forgotten(context.last_of(self.replica_id))
             self.context.join(context)
             self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
-        """Never reuse this replica's dots that another node knows, up to ``counter``: this node has forgotten them."""
+        """Skip past ``counter`` if another node knows dots of this replica that this node has lost."""
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
             self.was_rolled_back = True
@@ -498,7 +503,7 @@ class Shard:
         key_items = self._items_of(key)
         own = self._own_sums(key)
         del self._sums_before[key]
-        # can exceed it if others have removed a sum meanwhile
+        # Clamp the sum, which can overflow if another replica has removed an earlier sum in the meantime.
         value = max(-MAX_SUM, min(amount + _sum_of(own), MAX_SUM))
         if len(own) == 1 and self.may_amend(own[0].dot):
             self._put(key, key_items, replace(own[0], value=value))
@@ -511,8 +516,8 @@ def _sum_of(counted: Iterable[CrdtItem]) -> int:
     return sum(item.value for item in counted if isinstance(item.value, int))
 
 
-MAX_FOLLOWED: Final = 10_000  # changed names remembered for a follower that does not read them
-FEW: Final = 8  # items: searching so few is faster than an index
+MAX_FOLLOWED: Final = 10_000  # A follower with more unread changes than this must read everything again.
+FEW: Final = 8  # Up to this many items, a linear search is faster than an index.
 
 
 class KeyItems:
@@ -565,7 +570,7 @@ class PartChanges:
 
     def __init__(self, kind: ItemKind) -> None:
         self._kind = kind
-        self._names: dict[bytes, None] | None = None  # None: all, or too many to remember
+        self._names: dict[bytes, None] | None = None  # None means that every name counts as changed.
 
     def record(self, item: CrdtItem) -> None:
         """Record that an item was added or removed."""
@@ -575,7 +580,7 @@ class PartChanges:
                 self._names = None
 
     def take(self) -> Iterable[bytes] | None:
-        """The changed names without duplicates; None: read everything."""
+        """Return and reset the changed names. None means that the caller must read everything again."""
         names = self._names
         self._names = {}
         return names
@@ -591,10 +596,10 @@ class KeyChanges:
 
     def __init__(self) -> None:
         self.added: dict[Dot, None] = {}
-        self.removed: dict[Dot, CrdtItem | None] = {}  # with the removed item; None if there was none
-        # the part of ``removed`` that this replica must send: no other node has sent it
+        self.removed: dict[Dot, CrdtItem | None] = {}  # maps each dot to its removed item, if it had an item
+        # These dots of ``removed`` were removed locally, so this replica must send them to the other nodes.
         self.own_removals: dict[Dot, None] = {}
-        self.cells: dict[tuple[ItemKind, bytes], None] = {}  # kinds and names with changes: one row each
+        self.cells: dict[tuple[ItemKind, bytes], None] = {}  # the kind and name of each changed row
 
     def add(self, item: CrdtItem) -> None:
         self.added[item.dot] = None
@@ -635,7 +640,7 @@ class ChangeLog:
     def __init__(self) -> None:
         self.keys: dict[str, KeyChanges] = {}
         self.follow_ups: list[Any] = []
-        self.has_new_context = False  # it has grown, although no key may have changed
+        self.has_new_context = False  # The context has grown, possibly without a change to any key.
 
     def __bool__(self) -> bool:
         return bool(self.keys or self.has_new_context or self.follow_ups)
@@ -670,8 +675,9 @@ class CausalContext:
     __slots__ = ("cloud", "vector")
 
     def __init__(self, vector: Mapping[str, int] | None = None, cloud: Mapping[str, Iterable[Span]] | None = None):
-        self.vector: dict[str, int] = dict(vector or {})  # by replica: all its writes up to this one
-        self.cloud: dict[str, list[Span]] = {}  # sorted, with gaps between them and before the first
+        self.vector: dict[str, int] = dict(vector or {})  # Each replica's writes up to this counter were all seen.
+        # Each replica's spans are sorted, and none touches another or the vector.
+        self.cloud: dict[str, list[Span]] = {}
         for replica_id, spans in (cloud or {}).items():
             self._set_cloud(replica_id, _union((), spans))
 
@@ -753,7 +759,7 @@ class CausalContext:
         return copied
 
     def shortened(self, spans: int) -> CausalContext:
-        """This context, without its cloud if that has more than ``spans`` spans: to report fewer dots does no harm."""
+        """Return this context, without its cloud if that exceeds ``spans`` spans. Reporting fewer dots is safe."""
         is_short = sum(map(len, self.cloud.values())) <= spans
         return self if is_short else CausalContext(self.vector)
 
@@ -780,7 +786,7 @@ class CausalContext:
             return NotImplemented
         return self.vector == other.vector and self.cloud == other.cloud
 
-    __hash__ = None  # type: ignore[assignment]  # it changes
+    __hash__ = None  # type: ignore[assignment]  # A context is mutable.
 
     def __repr__(self) -> str:
         return f"Context({self.vector}, {self.cloud})" if self.cloud else f"Context({self.vector})"
@@ -853,7 +859,7 @@ class BucketHashes:
 
     def __init__(self) -> None:
         self._buckets = [0] * BUCKETS
-        self._keys: list[dict[str, int]] = [{} for _ in range(BUCKETS)]  # with the number of their items
+        self._keys: list[dict[str, int]] = [{} for _ in range(BUCKETS)]  # each bucket's keys, with their item counts
         self._waiting: dict[tuple[str, Dot], int] = {}  # items to add (1) or subtract (-1)
 
     def update(self, key: str, added: Iterable[Dot], removed: Iterable[Dot]) -> None:
@@ -905,7 +911,7 @@ class BucketHashes:
 def total(items: Items) -> int:
     """The value of a counter: the sum over all replicas.
 
-    A replica's later sum contains its earlier ones. If the removal of an earlier one has not arrived, that one is
+    A replica's later sum includes its earlier sums. An earlier sum whose removal has not arrived yet is therefore
     ignored.
     """
     sums = [item for item in items.values() if item.kind == ItemKind.COUNTER]
@@ -959,7 +965,7 @@ def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
 
 
 def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
-    """The values of a key, the latest last; without those that the writer of another one had seen."""
+    """Return a key's concurrent values, oldest first. A value is left out if another value's writer had seen it."""
     found = [item for item in items.values() if item.kind == ItemKind.VERSIONED]
     if len(found) > 1:
         found = [item for item in found if not _is_seen(item.dot, found)]
@@ -1002,11 +1008,11 @@ def put_versioned(
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The value that was seen may be gone, but then those that replaced it have higher versions.
+    # The value that the writer saw may be gone, but then its replacements have higher versions.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
-    # A clock covers all earlier dots of a replica id, but another writer may share the id with this one.
+    # A clock covers all earlier dots of a replica id, but several writers may share that id.
     for dot in kept:
         if covers(clock, dot) and not _is_seen(dot, present):
             clock[dot.replica_id] = dot.counter - 1
@@ -1018,14 +1024,14 @@ def put_versioned(
 
 
 def with_siblings(shard: Shard, delta: Delta) -> Delta:
-    """The delta. If a key has a new versioned value, all its committed ones are included."""
+    """Extend a delta, so that a key with a new versioned value includes all its committed siblings."""
     found = []
     for change in delta:
         if any(item.kind == ItemKind.VERSIONED for item in change.added):
             present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
             added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}
-            # In order, the earlier ones first, in case the delta is split into several messages.
+            # Put earlier dots first, in case the delta is split into several messages.
             change = KeyDelta(change.key, tuple([added[dot] for dot in sorted(added)]), change.removed)
         found.append(change)
     return tuple(found)
@@ -1034,7 +1040,7 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
 # -- stamps ------------------------------------------------------------------------------------------------------------
 
 COUNTER_BITS: Final = 16
-MAX_SKEW_MS: Final = 60_000  # between any two clocks of a mesh that count as correct
+MAX_SKEW_MS: Final = 60_000  # Two clocks of a mesh may differ by this much, and still count as correct.
 
 
 def milliseconds_of(stamp: int) -> int:
@@ -1045,9 +1051,9 @@ def milliseconds_of(stamp: int) -> int:
 class HybridClock:
     """A node's hybrid logical clock: its stamps follow causality even if wall clocks are wrong.
 
-    A stamp consists of the milliseconds since the epoch and, below them, a 16-bit counter; if that overflows, the
-    milliseconds go ahead. Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical physical clocks", 2014. The wall clock's
-    time is an argument.
+    A stamp consists of the milliseconds since the epoch and, below them, a 16-bit counter; an overflow of the counter
+    carries into the milliseconds. Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical physical clocks", 2014. The wall
+    clock's time is an argument.
     """
 
     __slots__ = ("_max_skew_ms", "last")

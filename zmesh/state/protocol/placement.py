@@ -20,9 +20,9 @@ from msgspec import Struct
 from zmesh.state.protocol.crdt import SHARDS
 
 REPLICAS: Final = 3
-MIN_NODES: Final = 2  # a majority of them
+MIN_NODES: Final = 2  # a majority of ``REPLICAS``
 
-MachineIds = Mapping[str, str]  # by node: its ``NodeRecord.machine``
+MachineIds = Mapping[str, str]  # maps each node to its ``NodeRecord.machine``
 
 
 class PlacementCandidate(NamedTuple):
@@ -45,7 +45,7 @@ class EpochPlannerSettings(Struct, frozen=True):
 
     settle_s: float = 2.0  # how long a node must be up before it gets shards
     gone_s: float = 10.0  # how long a node must be gone before others replace it: a restart moves nothing
-    min_nodes: int = MIN_NODES  # the nodes that must stay, for shards to move at once when others leave
+    min_nodes: int = MIN_NODES  # Shards move off departing nodes immediately only if this many nodes remain.
 
 
 class EpochPlanner:
@@ -55,7 +55,7 @@ class EpochPlanner:
         self._settings = settings
         self._up_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}
-        self._machine_ids: MachineIds = {}  # also of replicas that have gone down since
+        self._machine_ids: MachineIds = {}  # This includes replicas that have gone down.
 
     def next_epoch(
         self,
@@ -118,7 +118,7 @@ class EpochPlanner:
             for node, candidate in candidates.items()
             if node not in named and node not in leaving and now - self._up_since[node] >= self._settings.settle_s
         ]
-        # A quorum of two replicas needs both, so another node of its machine replaces one that is down at once.
+        # With two replicas, a quorum needs both. So if one is down, another node of its machine replaces it at once.
         avoided = self._gone_since if len(named) == MIN_NODES else ()
         return one_per_machine(remaining + settled, self._machine_ids, named, avoided)
 
@@ -129,7 +129,7 @@ def one_per_machine(
     present: Container[str] = (),
     avoided: Container[str] = (),
 ) -> tuple[PlacementCandidate, ...]:
-    """The node that stores the shards on each machine, sorted. In a mesh of one machine, these are all its nodes.
+    """Choose one node per machine to store shards, in sorted order. A mesh of one machine uses all its nodes.
 
     The best node has the machine's own name: the first process to start takes that name, and finds its files. Among
     equals, a ``present`` replica stays. ``machine_ids`` may lack nodes that are down.
@@ -148,7 +148,7 @@ def one_per_machine(
 
 
 def _first_of_each_machine(nodes: Sequence[PlacementCandidate], machine_ids: MachineIds) -> list[PlacementCandidate]:
-    """Nodes share a machine if they have the same machine name, and so one disk, or the same machine id."""
+    """Keep the first node of each machine. A machine's nodes share a machine name (and so a disk), or an id."""
     firsts = []
     names: set[str] = set()
     ids: set[str] = set()
@@ -202,9 +202,9 @@ class Placement:
         return [shard for shard in range(SHARDS) if self._place(shard, gone, come)]
 
     def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
-        """Place one shard.
+        """Place one shard, and return whether its replicas have changed.
 
-        All nodes are candidates only if a replica has gone, else just the replicas and new nodes.
+        If the shard still has all its replicas, only they and the new nodes compete. Otherwise all nodes do.
         """
         before = self._replicas[shard]
         is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
@@ -292,26 +292,26 @@ Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]  # for each shard, its
 
 
 class MoveProgress:
-    """Detects when a node has received the shards that it holds from an epoch on.
+    """Detects when a node has received all the shards that a new epoch assigns to it.
 
     A new replica must not count for quorums before two conditions are met: it has everything that a quorum of the old
     replicas had acknowledged, *and* no old replica acknowledges anything more to nodes that do not know the new epoch.
     So it synchronises with enough old replicas that every quorum of theirs includes one of them. Only old replicas that
     know the new epoch count: they refuse requests under the old one.
 
-    A node that also held the shard before needs the same if the shard has fewer replicas now. The next move relies on
-    each of one or two replicas having every acknowledged write.
+    A node that also held the shard before must synchronise too if the shard has fewer replicas now. The next move
+    relies on each of one or two replicas having every acknowledged write.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
         self._epoch = epoch
-        self._missing: dict[int, dict[str, None]] = {}  # by moving shard: old replicas to synchronise with
+        self._missing: dict[int, dict[str, None]] = {}  # the old replicas that each shard has not synchronised with
         self._needed: dict[int, int] = {}
         for shard, (before, now) in enumerate(moves):
             if own not in now or not before:
                 continue
             needed = len(before) - majority(before) + 1
-            if own in before:  # it has its own acknowledged writes
+            if own in before:  # This node already has the writes that it acknowledged.
                 needed = needed - 1 if len(now) < len(before) else 0
             if needed:
                 self._missing[shard] = dict.fromkeys(node for node in before if node != own)
@@ -323,9 +323,9 @@ class MoveProgress:
         return not self._needed
 
     def synchronised(self, shard: int, node: str, epoch: int) -> bool:
-        """Record that all of another node's data is here.
+        """Record that this node has received all of another node's data for a shard.
 
-        It knew ``epoch``. Returns whether the move is now complete.
+        ``epoch`` is the epoch that the other node knew. Returns whether the move is now complete.
         """
         missing = self._missing.get(shard)
         if missing is None or node not in missing or epoch < self._epoch:

@@ -37,19 +37,22 @@ from zmesh.state.protocol.kv_store import (
 )
 from zmesh.state.strong.voters import VOTERS_PREFIX
 
-WORK: Final = "~work/"  # singletons, periodic work and keyed agents
-LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a slash
-KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
-WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
-# what follows "~job/NAME/data/TOKEN/"
+WORK: Final = "~work/"  # the key prefix of singletons, periodic work and keyed agents
+LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
+# These names follow "~work/NAME/" in the table of keyed agents: the whole table, and its two parts.
+KEYED_TABLE: Final = ("", "node", "slot")
+WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
+# These names follow "~job/NAME/data/TOKEN/" in the keys of a job's data.
 JOB_ARGUMENTS = "arguments"
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
-CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")  # that those who may ask may write there
-CALLERS_STATES: Final = (b"q", b"c")  # a status begins with one of these if it is queued or cancelled
+# Whoever may call a function may write these keys below "~job/NAME/".
+CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
+CALLERS_STATES: Final = (b"q", b"c")  # The status of a queued or cancelled job begins with one of these bytes.
 
 Need = tuple[Act, str]
-PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored, for nodes that may hold all of it
+# This permission is needed to change where shared state is stored. Nodes that may replicate all state have it.
+PLACING: Final = (Act.WRITE, ANYTHING)
 
 
 class StrongAccessCheck:
@@ -74,7 +77,7 @@ class StrongAccessCheck:
                 self._access.check_sealed(put.key, put.value)
 
     def is_allowed(self, node_id: str, message: StrongMessage) -> bool | None:
-        """Whether a node may send this request. None: not known yet, so the node may ask again soon."""
+        """Whether a node may send this request. Returns None if that is not known yet, and the node should retry."""
         if self._access.policy is None:
             return True
         if not all(self._access.may_write_value(node_id, put.key, put.value) for put in self._to_seal(message)):
@@ -100,7 +103,7 @@ class StrongAccessCheck:
         return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
-        """A request without the leases of locks and keyed agents that a new policy forbids the node to hold.
+        """Return the request without the leases of locks and keyed agents that the node may no longer hold.
 
         These leases are not revoked, because their holder may still rely on them. They expire.
         """
@@ -117,10 +120,11 @@ class StrongAccessCheck:
         return all(self._access.may(node_id, *need) is not False for need in held)
 
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
-        """The needs that the policy decides about.
+        """Yield the needs that must be checked against the policy, which is all but two kinds.
 
-        A host of keyed agents may read their table, as their callers do. A node that may help to place shared
-        state must not be reported for that by an observed policy: under that policy it would not try.
+        A host of keyed agents may read their table, as their callers do. And a node that may replicate state is not
+        checked for ``PLACING``: a dry-run policy would report a write that the node would not attempt if that policy
+        were enforced.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -237,12 +241,13 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
 
 
 def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
-    """Whoever may ask a function may read its jobs, and spawn, answer, cancel and retry them. The rest is for workers.
+    """Yield the permission that is needed for a job's key.
 
-    ``value`` is that of a put without a lease.
+    Whoever may call a function may read its jobs, and spawn, answer, cancel and retry them. Everything else needs the
+    permission to serve it. ``value`` is the value of a put without a lease, and otherwise None.
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
-    if not name:  # the list of functions, whose names are in the registry anyway
+    if not name:  # This key is in the list of functions. Reading is free, because the registry has the names too.
         if act is Act.WRITE:
             yield Act.ASK if value == b"" else Act.OFFER, remainder or ANYTHING
         return
@@ -259,13 +264,13 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
 
 
 def data_name(key: str) -> str:
-    """What follows "~job/NAME/data/TOKEN/"; "" for another key."""
+    """Return the part of a key after "~job/NAME/data/TOKEN/", or "" if the key has another form."""
     parts = key.split("/", 4)
     return parts[4] if len(parts) == 5 and parts[2] == "data" else ""
 
 
 def from_caller(node_id: str, arguments: bytes) -> bytes:
-    """The arguments of a job as they are stored."""
+    """Encode a job's arguments for storage, prefixed with the caller's node id."""
     return b"%s\n%s" % (node_id.encode(), arguments)
 
 

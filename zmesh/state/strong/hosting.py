@@ -36,12 +36,13 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 
 logger = logging.getLogger("zmesh.strong")
 
-PRECEDENCE_S: Final = 1.0  # how long a free replica is left to a better host
-ASK_AGAIN: Final = Backoff(4.0, 60.0)  # before a better host that did not respond is asked again
-OFFER_AGAIN: Final = Backoff(4.0, 3600.0)  # before a replica is released again for a host that has not taken it
-LEADERLESS_S: Final = 3.0  # then all replicas of the home are started, because the known voters may be outdated
-LOCKED_S: Final = 8.0  # then a process that has a replica's lock, but does not run the replica, is reported
-REOPEN_S: Final = 2.0  # between two attempts to open another node's file
+PRECEDENCE_S: Final = 1.0  # A free replica is left for a better host to take for this long.
+ASK_AGAIN: Final = Backoff(4.0, 60.0)  # the backoff between pings of a better host that does not respond
+OFFER_AGAIN: Final = Backoff(4.0, 3600.0)  # the backoff between releases that the better host does not take up
+# After this long without a leader, all replicas of the home directory start, because the known voters may be outdated.
+LEADERLESS_S: Final = 3.0
+LOCKED_S: Final = 8.0  # A process is reported if it holds a replica's lock for this long without running the replica.
+REOPEN_S: Final = 2.0  # the interval between attempts to open another node's file
 HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another member to take over
 
 
@@ -49,7 +50,7 @@ HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another membe
 class _Offer:
     """The attempts to hand a replica to one better host."""
 
-    incarnation: int  # of that host
+    incarnation: int  # the better host's incarnation
     next_at: float = 0.0
     ask_again_s: float = 0.0
     offer_again_s: float = 0.0
@@ -66,7 +67,7 @@ class HostedReplica:
 
     @property
     def standing(self) -> tuple[bool, bool, int]:
-        """The greater, the better this replica can answer clients."""
+        """A sort key that is higher for a replica that is better able to answer clients."""
         replica = self.lifecycle.replica
         if replica is None:
             return False, False, -1
@@ -78,8 +79,8 @@ class ReplicaHost:
     """Keeps the machine's replica running in one of its processes. Used on the event loop's thread.
 
     A replica's files are opened only under its lock, which ends with the process. So one process at most runs a member,
-    and a change of host is an ordinary restart to Raft: the member continues from what is on its disk, and late
-    messages of its last host are like any others that the network has delayed.
+    and Raft sees a change of host as an ordinary restart: the member continues from what is on its disk, and late
+    messages from its previous host look like messages that the network has delayed.
 
     A node takes a replica that is needed and that no node runs, and releases one when a better host is up
     (``ReplicaPlacement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters,
@@ -101,8 +102,8 @@ class ReplicaHost:
     ) -> None:
         """``changed`` is called when a replica has started or stopped. ``responds`` pings a node's event loop."""
         self.hosted: dict[str, HostedReplica] = {}
-        self.is_waiting = False  # for a lock, a file, or the time to start further replicas
-        self.damaged: dict[str, None] = {}  # as the leader: members that have asked to be removed from the group
+        self.is_waiting = False  # whether this host waits for a lock, a file, or the time to start more replicas
+        self.damaged: dict[str, None] = {}  # the members that have asked this leader to remove them from the group
         self._settings = settings
         self._own = settings.own
         self._channel = channel
@@ -116,12 +117,12 @@ class ReplicaHost:
         self._responds = responds
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
-        self._hosts: Mapping[str, tuple[str, ...]] = {}  # of the placement that the replicas were last told of
-        self._home: Mapping[str, ReplicaStorage] = {}  # by node of this home directory
-        self._stored: list[str] = []  # those of them that have a replica
+        self._hosts: Mapping[str, tuple[str, ...]] = {}  # the hosts of all members at the last ``_notify_of_moves``
+        self._home: Mapping[str, ReplicaStorage] = {}  # the storage of each node of this home directory
+        self._stored: list[str] = []  # the nodes in ``_home`` that have replica files
         self._scanned_for: object = None  # the nodes and hosts at the last scan of the directory
-        self._free_since: dict[str, float] = {}  # by member that should run here, and that no node runs
-        self._offers: dict[tuple[str, str], _Offer] = {}  # by member and better host
+        self._free_since: dict[str, float] = {}  # since when each needed member has had no host
+        self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (member, better host).
         self._locked_out: dict[str, ReplicaStorage] = {}  # members whose lock another process had at the last attempt
         self._releasing: dict[str, asyncio.Task[None]] = {}
         self._foreign: dict[str, None] = {}  # members of another group, which are left alone
@@ -151,7 +152,7 @@ class ReplicaHost:
     # -- taking replicas -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Continue this node's own replica, unless another process runs it."""
+        """Resume this node's own replica, unless another process runs it."""
         if self._settings.storage is not None and self._settings.storage.exists():
             self._resume(self._own)
 
@@ -189,7 +190,7 @@ class ReplicaHost:
         return self.hosted[name]
 
     def take_to_found(self, name: str) -> HostedReplica | None:
-        """The member that creates the group. If that node has ended before it did, this node does it in its name."""
+        """Lock the member that is to create the group. If its node exited before doing so, act on its behalf."""
         if name in self.hosted:
             return self.hosted[name]
         if name == self._own:  # an existing replica may have been released for a better host
@@ -240,12 +241,13 @@ class ReplicaHost:
         self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
 
     def _report_locks(self, now: float) -> None:
-        """Name the process that keeps the lock of a needed replica without running it, as a suspended one does."""
+        """Report processes that hold a needed replica's lock without running it, such as a suspended process."""
         self._locked_out = {name: each for name, each in self._locked_out.items() if name in self._free_since}
         locked = {}
         for name, storage in self._locked_out.items():
             holder = storage.lock_holder()
-            if holder is not None and holder.node_id not in self.placement.nodes:  # else it is still opening the file
+            # A lock holder that is up is not reported, because it is still opening the file.
+            if holder is not None and holder.node_id not in self.placement.nodes:
                 locked[name] = str(holder)
         for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
             self._incidents.end(IncidentKind.STRONG_FAILED, source=name)
@@ -256,16 +258,18 @@ class ReplicaHost:
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Read the home directory again if the record of a node of this machine has changed, or a replica has moved."""
-        if not may_take_over(own, self._own) and not self.names:  # a server may have many workers without a vote
+        # Skip the scan on workers without a vote, because a server may have many of them.
+        if not may_take_over(own, self._own) and not self.names:
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            (name, record.incarnation, record.version)  # a record may have listed a replica between two calls
+            # The version reveals a replica that a record listed only between two scans.
+            (name, record.incarnation, record.version)
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
         ]
         if (near, placement.hosts) != self._scanned_for:
-            with suppress(KeystoreError):  # the directory is gone, which those who write to it report
+            with suppress(KeystoreError):  # The directory is gone. The code that writes to it reports that.
                 self._home = storage.of_all_nodes()
                 self._stored = [name for name, each in self._home.items() if each.exists()]
                 self._scanned_for = near, placement.hosts
@@ -279,7 +283,10 @@ class ReplicaHost:
         return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
 
     def _needed(self, now: float, free: list[str]) -> list[str]:
-        """The voters and, if this machine runs no replica, one other. The rest are left over from earlier versions."""
+        """Return the free replicas that should run: the voters, or one replica if this machine would have none.
+
+        Any further replicas are left over from earlier versions.
+        """
         if now - self._leaderless_since >= LEADERLESS_S:
             return free
         voters = [name for name in free if name in self._quorum_monitor.known]
@@ -294,8 +301,8 @@ class ReplicaHost:
         if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
             return False
         if name in self.placement.nodes and not self.placement.supports_hosting(name):
-            return False  # its owner is of an earlier version, and opens the file without the lock
-        # A policy gives its rights to machine names, so no node may act under another one.
+            return False  # The owner runs an earlier version, which opens the file without the lock.
+        # A policy gives its rights to machine names, so no node may act under another machine's name.
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
     def _other_hosts(self, name: str) -> list[NodeRecord]:
@@ -357,7 +364,10 @@ class ReplicaHost:
             self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
 
     async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
-        """Each release interrupts the store and restarts its lease timers, so a blocked host must not cause one."""
+        """Release a replica if the better host answers a ping.
+
+        Each release interrupts the store and restarts its lease timers, so it must not be wasted on a blocked host.
+        """
         if not await self._responds(host):
             offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
             offer.next_at = self._clock() + offer.ask_again_s
@@ -378,7 +388,7 @@ class ReplicaHost:
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
-        """Whether a replica is left over from before a restore. The one that this node has run first stays."""
+        """Whether a replica is left over from before a restore. This node keeps the group that it ran first."""
         groups = [each.lifecycle.group_id for each in self.hosted.values() if each.lifecycle.replica is not None]
         return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
 
@@ -394,7 +404,7 @@ class ReplicaHost:
         self._changed()
 
     async def _stop(self, hosted: HostedReplica) -> None:
-        """A leader first transfers its leadership, so that the others need not detect its absence."""
+        """Stop a replica. A leader first transfers leadership, so that the others need not wait for a timeout."""
         hosted.lifecycle.refuse_work()
         replica = hosted.lifecycle.replica
         if replica is not None and replica.is_leader and replica.status().configuration.voters != (hosted.name,):
@@ -402,7 +412,7 @@ class ReplicaHost:
             await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
         if replica is not None and (not self._is_leaving or self._other_hosts(hosted.name)):
-            hosted.server.stop()  # its watchers move to the next host
+            hosted.server.stop()  # The server's watchers move to the next host.
 
     def has_heir(self, name: str) -> bool:
         """Whether another node will run this replica when this node has left, and is as likely to stay."""
@@ -417,7 +427,7 @@ class ReplicaHost:
         return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home)
 
     async def leave(self) -> None:
-        """Stop all replicas. Those that another node can run are released at once."""
+        """Stop all replicas, and immediately release each replica that another node can run."""
         self._is_leaving = True
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.refuse_work()
@@ -444,8 +454,8 @@ class ReplicaHost:
     def send(self, sender: str, receiver: str, service: Service, payload: bytes, stream: int = 0) -> None:
         """Send a message from a member that runs here to another member. It may be lost.
 
-        Between two owners it has the form of earlier versions. Any other message names both members, and is not sent
-        to an earlier version, which would attribute it to this node.
+        If both members run on their owners, the message has the format of earlier versions. Otherwise it names both
+        members, and is not sent to an earlier version, which would attribute it to this node.
         """
         if receiver in self.hosted:
             self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))
@@ -506,7 +516,11 @@ class ReplicaHost:
             self._changed()
 
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
-        """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
+        """Whether to accept a member's messages from this node.
+
+        A member that has lost the right to hold the store still takes part, so that it can hand the store over, even to
+        a replica that has no log yet.
+        """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):
             return True
@@ -534,7 +548,7 @@ class ReplicaHost:
                 hosted.lifecycle.peer_changed(member)
 
     def node_lost(self, node_id: str, *, only_if_matched: bool = False) -> None:
-        """Forget how far the logs on a node were, because its process may have ended."""
+        """Forget the replication progress of a node's members, because its process may have ended."""
         for member in self.placement.members_on(node_id) if self.hosted else ():
             self._member_lost(member, only_if_matched=only_if_matched)
 
@@ -548,7 +562,7 @@ class ReplicaHost:
                 replica.peer_lost(member)
 
     def _notify_of_moves(self, placement: ReplicaPlacement) -> None:
-        """A member that another node runs has restarted, although no connection may have broken."""
+        """Treat a member that has changed hosts as restarted, even if no connection has broken."""
         before = self._hosts
         self._hosts = placement.hosts
         for member, hosts in placement.hosts.items():

@@ -25,13 +25,15 @@ class ReplicaPlacement:
     def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
         self.records = records
         self.nodes = {record.node_id: record for record in records if not record.client}
-        self.recovered = [  # the members of such groups, as far as they may hold the store
+        # These nodes belong to a recovered Raft group, and are allowed to hold the store.
+        self.recovered = [
             record
             for record in self.nodes.values()
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
-        self.hosts: dict[str, tuple[str, ...]] = {}  # by member; two while the record of its last host is outdated
+        # Maps each member to its host. A member has two hosts while the record of its previous host is stale.
+        self.hosts: dict[str, tuple[str, ...]] = {}
         for record in self.nodes.values():
             for member in _replicas_of(record):
                 if _may_list(record, member, access):
@@ -40,14 +42,14 @@ class ReplicaPlacement:
         self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
-        """Where to send messages for a member. If no node lists it, that is its owner."""
+        """Return the nodes that get a member's messages: its hosts, or its owner if no node lists the member."""
         return self.hosts.get(member) or (member,)
 
     def host_of(self, member: str) -> str:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """The members that a node may speak for."""
+        """Return the members on whose behalf a node may send messages."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -62,7 +64,11 @@ class ReplicaPlacement:
         return self._members
 
     def _is_superseded(self, record: NodeRecord) -> bool:
-        """Earlier versions do not name their group. A store that was restored from a backup has an unrelated one."""
+        """Whether a recovered group has replaced this member's group.
+
+        Earlier versions name no group, so any recovery replaces theirs. A store that was restored from a backup has an
+        unrelated group, which is not replaced.
+        """
         group_id = record.strong_group
         return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
 
@@ -76,18 +82,20 @@ class ReplicaPlacement:
         return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
-        """The lower, the better a host for this member the node is. Nodes of equal rank leave it where it is."""
+        """Rank a node as the host of a member; lower is better. A replica does not move between equal ranks."""
         is_dedicated = is_store_node(record.node_id)
         return (
-            self.has_earlier_versions and record.node_id != member,  # those exchange Raft messages only with owners
+            # Earlier versions send Raft messages only to owners.
+            self.has_earlier_versions and record.node_id != member,
             machine_of(record.node_id) != machine_of(member),
-            is_dedicated and bool(record.via),  # a firewall may be open only for the other node
+            # A dedicated store process that needs a relay ranks worse: the firewall may be open only for the main node.
+            is_dedicated and bool(record.via),
             not is_dedicated,
             record.voter_preference,
         )
 
     def possible_members(self) -> list[NodeRecord]:
-        """The records of all replicas and of all other nodes, each under the name that it has or gets as a member."""
+        """Return the records of all replicas and all other nodes, each under its present or future member name."""
         return [
             *map(self._record_as, self.hosts),
             *(each for name, each in self.nodes.items() if name not in self.hosts),
@@ -98,8 +106,8 @@ class ReplicaPlacement:
     ) -> list[NodeRecord]:
         """One of the ``possible_members`` for each machine: a second replica on the same disk protects nothing.
 
-        Nodes of earlier versions cannot take over replicas, so all of them count, and so do those that an operator has
-        added. ``may_hold`` says whether the policy lets a node hold the store.
+        Nodes of earlier versions cannot take over replicas, so all of them are candidates, as are the nodes that an
+        operator has added. ``may_hold`` says whether the policy lets a node hold the store.
         """
 
         def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
@@ -130,7 +138,7 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Keeps the ``ReplicaPlacement`` until a record or a right changes, because it is needed for every message."""
+    """Caches the ``ReplicaPlacement``, which every message needs, until a node's record or the policy changes."""
 
     def __init__(self, registry: Registry, access: AccessControl) -> None:
         self._registry = registry
@@ -161,14 +169,15 @@ def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
 
 
 def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
-    """Whether to believe that a node runs a member. It then gets the log, and speaks for the member."""
+    """Whether to trust a node's claim to host a member. A host receives the log, and acts on the member's behalf."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    return access.enforced is None and not is_ephemeral(record.certificate)  # the founder's home has several names
+    # The home directory that created the mesh can have several machine names.
+    return access.enforced is None and not is_ephemeral(record.certificate)
 
 
 def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
-    """The number of voters that any node of a machine asks for counts, whichever of them runs the replica."""
+    """Return ``record`` with the highest voter count that any node of its machine requests."""
     count = max(each.voter_count for each in machine)
     return record if count == record.voter_count else replace(record, voter_count=count)
 
@@ -176,7 +185,8 @@ def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRec
 def may_take_over(record: NodeRecord, member: str) -> bool:
     """Whether a node takes over the replica of another node of its home directory.
 
-    The founder's home can have several certified names. A program that has chosen one keeps to that name's replicas.
+    The home directory that created the mesh can have several certified names. A program that has chosen a name takes
+    over only the replicas of that name.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False

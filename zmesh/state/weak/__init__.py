@@ -12,7 +12,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``shard_map``: which nodes store each shard, as this node knows it
 - ``placement_epochs``: agreement on that placement, through the Raft store
 - ``recovery``: what a node does if its disk is empty, damaged or rolled back
-- ``rollback_detection``: the records from which it notices that
+- ``rollback_detection``: the records from which a node detects that its disk was rolled back
 - ``access_check``: the mesh's policy for calls and messages
 - ``redaction``: keeps values that this node may not read off its disk
 - ``disk``: the interface of the disk, in a file or in memory

@@ -1,8 +1,8 @@
 """The mesh's policy for shared state: what other nodes may do with its copies.
 
 A copy is a whole shard, with many keys. Nodes that may read and write every key hold the copies, and may pass on the
-writes of others. From any other node, only its own writes to keys that it may write are accepted. It gets copies if it
-may read or write at least one key.
+writes of others. From any other node, only its own writes to keys that it may write are accepted. Such a node gets
+copies if it may read or write at least one key.
 
 Such a node's contexts are reduced to its own writes: otherwise it could claim to have seen and removed values that it
 may not touch. Anti-entropy removes a refused write from the copy that it came from. So a node does not claim
@@ -34,16 +34,16 @@ from zmesh.state.protocol.anti_entropy import (
 )
 from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, KeyDelta
 
-# how long nodes that held copies before a policy may hand them over to those that may hold them now
+# After a policy change, the previous replicas have this long to hand their copies over to the new replicas.
 HAND_OVER_S: Final = 30.0
-LATE_S: Final = 10.0  # by which the same policy may come into force later here than on another node
+LATE_S: Final = 10.0  # A policy may take effect this much later here than on another node.
 
 
 class WeakAccessCheck:
     """Applies the mesh's policy to the weak store. Used on the event loop's thread.
 
-    Local calls are checked by key. Messages carry many keys, so they are filtered: ``admit`` reduces an incoming one to
-    what its sender may write, and ``may_get`` and ``as_sent`` apply to outgoing ones.
+    Local calls are checked by key. Messages carry many keys, so they are filtered: ``admit`` reduces an incoming
+    message to what its sender may write, and ``may_get`` and ``as_sent`` apply to outgoing messages.
     """
 
     def __init__(
@@ -53,8 +53,9 @@ class WeakAccessCheck:
         self._access = access
         self._clock = clock
         self._dots_of = dots_of
-        self._former: dict[str, float] = {}  # nodes that held copies before a policy, and until when they may hand over
-        self._unwritable: dict[int, list[Dot]] = {}  # by shard: this machine's writes to keys that it may not write now
+        self._former: dict[str, float] = {}  # the hand-over deadline of each replica from before a policy change
+        # Maps each shard to this machine's writes to keys that it may no longer write.
+        self._unwritable: dict[int, list[Dot]] = {}
 
     @property
     def is_open(self) -> bool:
@@ -78,7 +79,7 @@ class WeakAccessCheck:
                 self._unwritable[number] = dots
 
     def as_sent(self, node_id: str, message: Message) -> Message:
-        """A message without the claim to those writes. Digests keep it while the receiver still takes them over."""
+        """Remove the unwritable dots from an outgoing message's context. Digests keep them during a hand-over."""
         if not self._unwritable:
             return message
         if isinstance(message, ShardPage):
@@ -97,7 +98,7 @@ class WeakAccessCheck:
         return self._access.allows(Act.WRITE, key)
 
     def check(self, act: Act, key: str) -> None:
-        """See ``AccessControl.check``."""
+        """Raise ``Refused`` unless this node may read or write (``act``) the key."""
         self._access.check(act, key)
 
     def check_prefix(self, prefix: str) -> None:
@@ -105,7 +106,7 @@ class WeakAccessCheck:
         self._access.check_below(Act.READ, prefix)
 
     def check_sealed(self, key: str, value: bytes | None) -> None:
-        """See ``AccessControl.check_sealed``."""
+        """Raise ``Refused`` if the policy requires this key's value to be sealed, and it is not."""
         self._access.check_sealed(key, value)
 
     def may_read(self, key: str) -> bool:
@@ -117,7 +118,7 @@ class WeakAccessCheck:
         return self._access.explain(node_id, Act.READ, key)
 
     def shows(self, key: str) -> bool:
-        """See ``AccessControl.shows``."""
+        """Whether listings and watches on this node may show a key."""
         return self._access.shows(key)
 
     @property
@@ -134,7 +135,7 @@ class WeakAccessCheck:
         return self._access.may_some(node_id, Act.READ) or self._access.may_some(node_id, Act.WRITE)
 
     def may_get(self, node_id: str, message: Message) -> bool:
-        """Whether a node may get a message. Those without keys and values let any node hand over its copies."""
+        """Whether a node may get a message. Messages without data are always allowed, so that hand-overs work."""
         return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have(node_id)
 
     def admit(self, node_id: str, message: Message) -> Message | None:
@@ -166,7 +167,7 @@ class WeakAccessCheck:
             context = _own_context(machine, message.context) if items else CausalContext()
             return replace(message, items=_own_items(machine, items), context=context)
         if isinstance(message, Observe):
-            return replace(message, is_new=False)  # such a node may only write under its own name
+            return replace(message, is_new=False)  # A restricted node may write only under its own name.
         return message
 
     def _may_write(self, node_id: str, key: str) -> bool:

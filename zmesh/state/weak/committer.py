@@ -18,7 +18,7 @@ from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 
 COMMIT_S: Final = 0.002  # how long writes are collected for one commit
-RETRY_S: Final = 0.5  # before a failed commit is tried again
+RETRY_S: Final = 0.5  # the delay before a failed commit is retried
 
 
 class _RunningCommit(NamedTuple):
@@ -61,9 +61,9 @@ class Committer:
         self._disk: ShardsDisk | None = None
         self.is_scheduled = False
         self._is_committing = False
-        self._waiters: list[asyncio.Future[None]] = []  # for the next commit
+        self._waiters: list[asyncio.Future[None]] = []  # These futures wait for the next commit.
         self._dropped: dict[int, int] = {}
-        self.disk_error: Exception | None = None  # of the last commit, if it failed
+        self.disk_error: Exception | None = None  # the error of the last commit, if it failed
         self._final_error: NetworkError | None = None  # set by ``stop_retrying``
 
     def open(self, machine: AntiEntropy, disk: ShardsDisk) -> None:
@@ -96,7 +96,7 @@ class Committer:
             await future
 
     def _commit(self) -> None:
-        """Commit all writes, unless a commit is running. That one schedules the next when it ends."""
+        """Commit all writes, unless a commit is running. A running commit schedules the next when it ends."""
         self.is_scheduled = False
         machine = self._machine
         if machine is None or self._disk is None or self._is_committing:
@@ -128,7 +128,7 @@ class Committer:
             self._perform(self._machine.committed(self._clock(), number))
         _release(running.waiters)
         self._epochs.disk_changed()
-        # for the writes that were made during the commit
+        # Schedule a commit for the writes that were made during this commit.
         self.schedule(max(0.0, running.began_at + COMMIT_S - self._loop.time()))
 
     def _handle_failure(self, machine: AntiEntropy, running: _RunningCommit, error: Exception) -> None:

@@ -19,7 +19,7 @@ from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, Shard, key_
 from zmesh.state.weak.rollback_detection import MarkerDisk, OnDone
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
-ID_CHARS: Final = 8  # hex digits of the file's id in a replica id
+ID_CHARS: Final = 8  # A replica id contains this many hex digits of the file's id.
 
 
 def fresh_replica_id(node_id: str, incarnation: int) -> str:
@@ -31,9 +31,9 @@ class ShardsDisk(MarkerDisk, Protocol):
     """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
 
     replica_id: str  # the name under which this node writes
-    is_ephemeral: bool  # it stores nothing beyond the end of the process
+    is_ephemeral: bool  # Nothing outlives the process.
     shards: dict[int, Shard]
-    last_counters: dict[int, int]  # of shards that were dropped
+    last_counters: dict[int, int]  # the last dot counter of each dropped shard
     incomplete: Mapping[int, str]  # shards that may lack acknowledged writes, with the reason
 
     def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
@@ -43,7 +43,7 @@ class ShardsDisk(MarkerDisk, Protocol):
         """Mark a shard as complete: it has all writes again that this node ever acknowledged."""
 
     def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
-        """See ``Journal.scrub``."""
+        """Overwrite the remains of deleted rows. ``Journal.scrub`` has the details."""
 
     def close(self) -> None:
         """Wait until everything is written, and close. Blocks."""
@@ -80,13 +80,13 @@ class MemoryDisk:
         on_done(None)
 
     def mark_complete(self, shard: int) -> None:
-        """See ``ShardsDisk``. No shard is ever incomplete."""
+        """Do nothing, because no shard in memory is ever incomplete."""
 
     def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
         on_done(None)
 
     def close(self) -> None:
-        """See ``ShardsDisk``."""
+        """Do nothing, because there is no file."""
 
 
 class FileDisk:
@@ -113,7 +113,7 @@ class FileDisk:
             raise
 
     def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
-        """See ``ShardsDisk``. Deletes the dropped shards first, since ``commits`` may contain them again."""
+        """Write the changes. Dropped shards are deleted first, because ``commits`` may contain them again."""
         try:
             for number, last_counter in dropped.items():
                 self._file.drop(number, encode_context(CausalContext(), last_counter))

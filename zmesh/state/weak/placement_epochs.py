@@ -48,10 +48,10 @@ ANSWER_S: Final = TIMEOUT_S
 LOOKUP_S: Final = 1.0  # how long the weak store waits for the epoch before it opens without one
 TTL_S: Final = 10.0
 STEP_DOWN_S: Final = 3.0  # how long a leaving node waits until others hold its shards, if they need to
-STEP_S: Final = 0.05  # between two checks whether they do
-FINAL_SERIAL_S: Final = 1.0  # for the last serial of a leaving node
-SERIAL_S: Final = 1.0  # at least, between two serials of one node
-SERIALS_PER_S: Final = 20  # at most, of the whole mesh
+STEP_S: Final = 0.05  # the polling interval during that wait
+FINAL_SERIAL_S: Final = 1.0  # the timeout for publishing a leaving node's last serial
+SERIAL_S: Final = 1.0  # the minimum interval between a node's serials
+SERIALS_PER_S: Final = 20  # the rate limit for the serials of the whole mesh
 MAX_FORGOTTEN: Final = 100  # keys of former replicas to delete in one transaction
 
 _encode_epoch = msgspec.msgpack.Encoder().encode
@@ -62,8 +62,8 @@ class EpochFollower:
     """Follows the placement epochs in the Raft store. One node at a time also plans and writes them.
 
     Before the first epoch, a node places shards on the nodes that it sees (epoch 0). That is good enough for values
-    that converge. It is not for quorums, since each side of a partition would have a quorum of its own. So the first
-    quorum operation creates an epoch.
+    that converge. It is not enough for quorums, since each side of a partition would have a quorum of its own. So the
+    first quorum operation creates an epoch.
     """
 
     def __init__(
@@ -90,14 +90,14 @@ class EpochFollower:
         self.on_epoch: list[Callable[[Epoch], None]] = []  # called with each new epoch
         self._tasks = Tasks(incidents)
         self._planning = Tasks(incidents)
-        self._is_checked = False  # whether the disk's serial was compared
+        self._is_serial_checked = False
         self._disk_has_changed = asyncio.Event()  # set if the disk has changed since its last serial
         self._epoch_began = asyncio.Event()  # set when the next epoch begins
         self._was_read = asyncio.Event()  # set once the store has said whether there is an epoch
         self._progress: MoveProgress | None = None
         self._epoch: Epoch | None = None
         self._is_closed = False
-        self._has_waited = False  # in vain, for others to take over
+        self._has_waited = False  # A hand-over has begun, and has not succeeded.
 
     def start(self) -> None:
         """Start to follow the epochs, unless the node leaves already."""
@@ -125,7 +125,7 @@ class EpochFollower:
             await self._epoch_began.wait()
 
     async def wait_for_lookup(self) -> None:
-        """Wait briefly for the epoch, if it may leave out nodes. They would offer each other empty copies meanwhile."""
+        """Wait briefly for an epoch that may exclude some nodes, so that they do not exchange empty copies."""
         if self._strong.exists and not self._strong.absence and self._shard_map.has_spare_nodes():
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOKUP_S):
@@ -144,8 +144,8 @@ class EpochFollower:
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
             if self._access_check.may_replicate(self._own):
                 await self.write(None, Epoch(1, candidates), timeout_s)
-            # this read creates the Raft store, and a node that may hold shards then writes the epoch: see ``_plan``
             else:
+                # This read creates the Raft store. A node that may hold shards then writes the epoch in ``_plan``.
                 await self._strong.read((Get(EPOCH_KEY),), timeout_s)
             try:
                 async with asyncio.timeout(timeout_s):
@@ -158,7 +158,7 @@ class EpochFollower:
         await self._timers.until(lambda: self._strong.exists, POLL_S)
         while True:
             if self._strong.exists:
-                with suppress(NetworkError):  # cut off, or too far behind: start again
+                with suppress(NetworkError):  # If this node is cut off or too far behind, start over.
                     revision = await self._read()
                     async with aclosing(self._strong.watch(Get(EPOCH_KEY), revision + 1)) as watch:
                         async for changes in watch:
@@ -169,10 +169,11 @@ class EpochFollower:
         """Read the epoch, and return the store's revision. A replica answers no quorum before it knows an epoch."""
         done = await self._strong.read((Get(EPOCH_KEY), Get(f"{SERIAL_PREFIX}{self._own}")), ANSWER_S)
         epoch, serial = (() if isinstance(found, int) else found.items for found in done.answers)
-        if not self._is_checked:  # on an ephemeral machine too, which an earlier version may have made a replica
-            self._is_checked = True
+        # Ephemeral machines check their serial too, because an earlier version may have made them replicas.
+        if not self._is_serial_checked:
+            self._is_serial_checked = True
             self._recovery.check_serial(int(serial[0].value) if serial else 0)
-            # so that a disk from before this start is noticed, whatever this node acknowledges next
+            # Publish a new serial before acknowledging anything, so that a rollback to before this start is detected.
             if epoch and not self._is_client:
                 await self._publish_serial(ANSWER_S)
         self._take(epoch)
@@ -206,7 +207,8 @@ class EpochFollower:
 
     async def _write_ready(self, number: int) -> None:
         while self.number == number:
-            if not self._recovery.is_catching_up:  # else the former replicas would no longer be asked for what it lacks
+            # Wait until this node has caught up. Once it is ready, the former replicas are no longer asked for data.
+            if not self._recovery.is_catching_up:
                 with suppress(NetworkError):
                     ready = Put(f"{READY_PREFIX}{self._own}", str(number).encode())
                     await self._strong.transact(Txn((), (*await self._serial(), ready)), ANSWER_S)
@@ -224,7 +226,7 @@ class EpochFollower:
         return (Put(f"{SERIAL_PREFIX}{self._own}", b"%d" % serial),) if serial else ()
 
     async def _publish_serial(self, timeout_s: float) -> None:
-        """Write a new serial to the Raft store, so that an older disk is noticed. After a failure it stays due."""
+        """Publish a new serial in the Raft store, so that a rollback can be detected. A failure is retried later."""
         if not self._access_check.may_replicate(self._own):
             return
         self._disk_has_changed.clear()
@@ -264,7 +266,7 @@ class EpochFollower:
             self._incidents.end(IncidentKind.STATE_MOVE_STALLED, source="")  # the next planner reports it
 
     def _report_stalled_move(self) -> None:
-        """Only list the problem, without logging it, because it is normal while the nodes of a mesh start."""
+        """List a stalled move as a problem. It is not logged, because it is normal while a mesh starts."""
         down = self._shard_map.replicas_blocking_move()
         if not down:
             self._incidents.end(IncidentKind.STATE_MOVE_STALLED, source="")
@@ -276,7 +278,7 @@ class EpochFollower:
         self._incidents.begin(IncidentKind.STATE_MOVE_STALLED, source="", reason=reason, is_quiet=True)
 
     async def _replace_partner(self) -> None:
-        """Replace the other one of two replicas without the planner's lock, which that node may have died with."""
+        """If the other of two replicas is down, replace it. Skip the planner's lock, which the dead node may hold."""
         while True:
             await self._timers.until(self._has_lost_partner, POLL_S)
             with suppress(NetworkError):
@@ -289,7 +291,7 @@ class EpochFollower:
         return self._may_plan() and any(node == self._own for node, _ in self._epoch.before or self._epoch.nodes)
 
     def _may_plan(self) -> bool:
-        """The first epoch is planned only on behalf of nodes that may not hold shards, and so cannot begin it."""
+        """Whether this node should plan. It plans the first epoch only if a policy may forbid others to write it."""
         is_needed = self._epoch is not None or (not self._access_check.is_open and self._strong.exists)
         return is_needed and self._access_check.may_replicate(self._own)
 
@@ -318,7 +320,8 @@ class EpochFollower:
         """Delete the keys of nodes that no longer hold shards."""
         names = {candidate.node for candidate in (*epoch.nodes, *epoch.before)}
         keys = [f"{READY_PREFIX}{node}" for node in ready if node not in names]
-        names.update(candidate.node for candidate in self._shard_map.candidates)  # these must not become successors
+        # Keep the announcements of leaving nodes that are still up, so that they are not chosen as successors.
+        names.update(candidate.node for candidate in self._shard_map.candidates)
         keys += [f"{LEAVING_PREFIX}{node}" for node in announced if node not in names]
         if keys:
             await self._strong.transact(Txn((_is_still(epoch),), tuple(map(Delete, keys[:MAX_FORGOTTEN]))), ANSWER_S)
@@ -347,9 +350,9 @@ class EpochFollower:
             await self._publish_serial(FINAL_SERIAL_S)
 
     async def hand_over_to_last(self, least_wait_s: float) -> None:
-        """Hand the shards over even to a single node. Call this only if the Raft store continues without this one.
+        """Hand the shards over even to a single node. Call this only if the Raft store continues without this node.
 
-        If the store stays with this node, the other one is a visitor, such as a script, and QUORUM must not depend on
+        If the store stays with this node, the other node is a visitor, such as a script, and QUORUM must not depend on
         its return.
         """
         if self._must_hand_over([self._own], 1) and not self._has_waited and not self._strong.absence:
@@ -368,7 +371,7 @@ class EpochFollower:
                 while self._must_hand_over(self._leaving(await self._numbers(LEAVING_PREFIX)), min_nodes):
                     await self._begin_next(planner)
                     await asyncio.sleep(STEP_S)
-                    await self._read()  # the watch may have been served by this node's own member
+                    await self._read()  # The watch may have been served by this node's own Raft replica.
             self._has_waited = False
 
     def _leaving(self, announced: Mapping[str, int]) -> list[str]:

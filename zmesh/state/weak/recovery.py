@@ -38,9 +38,11 @@ class RollbackRecovery:
         self._history = DiskHistory(own, self._disk, wall_ms)
         self._is_open = False
         self.incomplete = IncompleteShards(own)
-        self.unverified: dict[int, bool] = {}  # shards not used since the start: whether another copy was merged
-        self._own_counters: dict[int, int] = {}  # of the disk's replica id, in shards written under the fresh one
-        self._is_behind = False  # according to the serial in the Raft store, until all shards have caught up
+        # Maps each shard that has not been used since the start to whether another copy has been merged into it.
+        self.unverified: dict[int, bool] = {}
+        # For shards that are written under the fresh replica id, this has the last counter of the disk's replica id.
+        self._own_counters: dict[int, int] = {}
+        self._is_behind = False  # The disk's serial was outdated, and some shards have not caught up yet.
         self._has_reported = False
 
     def open(self, disk: ShardsDisk) -> None:
@@ -62,7 +64,7 @@ class RollbackRecovery:
         self.incomplete.synchronised(number, node_id)
 
     def check_rollback(self, shard: Shard) -> None:
-        """Report it, once, if another node knew dots of this node that the disk lacks."""
+        """Report a rollback, once, if another node knew dots of this node that the disk lacks."""
         if shard.was_rolled_back and not self._has_reported:
             self._report_rollback()
 
@@ -150,7 +152,7 @@ class RollbackRecovery:
             shard.continue_as(Dot(self._fresh_id, 0))
 
     def counter_to_store(self, number: int, last_counter: int) -> int:
-        """The last counter of the disk's replica id in a shard whose copy has ``last_counter``."""
+        """Return the counter to store for a shard, which must belong to the disk's replica id, not the fresh id."""
         return self._own_counters.get(number, last_counter)
 
     def to_store(self, number: int, commit: Commit) -> Commit:

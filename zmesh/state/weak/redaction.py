@@ -1,8 +1,8 @@
 """Keeps shared values that this node may not read off its disk (docs/design/14-trust.md).
 
-A copy is a whole shard, so it has such values. They stay in memory only. The disk gets neither their items nor their
-dots: a stored context that covered a missing item would say that the item was removed. After a restart the copy simply
-lacks them, like any copy that is behind.
+A copy is a whole shard, so it can contain unreadable values. They stay in memory only. The disk gets neither their
+items nor their dots: a stored context that covered a missing item would say that the item was removed. After a restart
+the copy simply lacks them, like any copy that is behind.
 
 A value that is on the disk already, or that this node writes, stays there until a node that may store everything has
 reported it. Then it is deleted, and the file is scrubbed.
@@ -24,7 +24,7 @@ from zmesh.state.weak.disk import ShardsDisk
 
 WEAK_STORE: Final = "shards"  # the source of the incident while unreadable values stay on the disk
 
-_Cell = tuple[str, int, bytes]  # of a row: its key, kind and name
+_Cell = tuple[str, int, bytes]  # identifies a row by its key, kind and name
 _Dots = dict[_Cell, tuple[Dot, ...]]
 
 
@@ -33,7 +33,7 @@ class _ShardOnDisk:
 
     def __init__(self) -> None:
         self.omitted: _Dots = {}
-        self.staying: _Dots = {}  # unreadable, and on the disk, since they may be nowhere else
+        self.staying: _Dots = {}  # unreadable items that stay on disk, because they may exist nowhere else
         self.elsewhere = CausalContext()  # the writes that other nodes have stored
 
 
@@ -42,13 +42,13 @@ class UnreadableValues:
 
     def __init__(self, may_read: Callable[[str], bool]) -> None:
         self.is_restricted = False  # whether there are keys that this node may not read
-        self.has_deleted = False  # since the last scrub
+        self.has_deleted = False  # whether unreadable values were deleted since the last scrub
         self.must_rewrite = False  # the file may have remains that were deleted without being overwritten
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
     def rights_changed(self, copies: Mapping[int, ShardCopy], *, is_restricted: bool) -> None:
-        """Have the next commit write all rows again that belong on the disk now, or no longer."""
+        """Make the next commit rewrite every key that has become readable or unreadable."""
         self.is_restricted = is_restricted
         self.has_deleted = is_restricted
         self.must_rewrite = is_restricted
@@ -142,7 +142,7 @@ class DiskRedactor:
         self._incidents = incidents
         self._file_name = file_name
         self._unreadable = UnreadableValues(access_check.may_read)
-        self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
+        self._reader: Actor | None = None  # this node's identity when its rights were last applied to the disk
         self._rights_since = 0.0
 
     @property
@@ -171,7 +171,7 @@ class DiskRedactor:
         self._unreadable.rights_changed(copies, is_restricted=self._access_check.is_restricted)
 
     def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
-        """See ``UnreadableValues.stored_elsewhere``."""
+        """Record the writes that a full replica has stored, so that unreadable values can be deleted here."""
         self._unreadable.stored_elsewhere(digest, copies)
 
     def filter_commits(

@@ -45,7 +45,7 @@ from zmesh.state.weak.usage import KeyWatchers, ShardUse
 
 QuorumAnswer = Acked | QuorumRefused | ReadAnswered
 
-POLL_S: Final = 0.03  # between two checks whether other nodes have all writes of this one, or the reverse
+POLL_S: Final = 0.03  # the polling interval while waiting for writes to replicate
 DIGEST_S: Final = 1.0  # how long a reader waits for the digest of a replica that is up, but may be blocked
 
 
@@ -90,8 +90,9 @@ class Replicator:
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.stamps = HybridClock()
         self.has_left = False
-        self.on_full_replica_digest: list[Callable[[Digest], None]] = []  # of a node that may store every key
-        self._connected: dict[str, bool] = {}  # by node: whether the registry has listed it as up since
+        # These callbacks get the digests of *full replicas*, the nodes that may store every key.
+        self.on_full_replica_digest: list[Callable[[Digest], None]] = []
+        self._connected: dict[str, bool] = {}  # Each connected node maps to whether it has been listed as up.
         self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
         self._message_arrived = asyncio.Event()  # set and replaced for each message
         channel.on_lost.append(self._connection_lost)
@@ -128,7 +129,7 @@ class Replicator:
         self.connect_partners()
 
     def connect_partners(self) -> None:
-        """Connect to the nodes to synchronise with. Drop those that are down, since their links may last for long."""
+        """Connect to the anti-entropy partners. Disconnect partners that are down, whose links may linger."""
         is_up = self._shard_map.is_up
         down = [node for node, was_up in self._connected.items() if was_up and not is_up(node)]
         for node in down:
@@ -194,7 +195,7 @@ class Replicator:
                     self.committer.schedule()
 
     def query_full_replicas(self, numbers: Collection[int], disk: ShardsDisk) -> None:
-        """Have ``on_full_replica_digest`` called for these shards. Those with a copy here are compared anyway."""
+        """Request these shards' digests for ``on_full_replica_digest``. Shards with a local copy get them anyway."""
         self.update_placement()
         empty_hash = Shard(disk.replica_id).hashes.total()
         lacking = tuple(
@@ -211,7 +212,7 @@ class Replicator:
                     call(Digest(0, own, is_answer=True))
 
     async def merge_all_replicas(self, number: int, timeout_s: float) -> None:
-        """Fetch what any replica has of an open shard. While it moves, the first to answer may still be empty."""
+        """Merge an open shard from all its replicas, because during a move the first to answer may be empty."""
         if self.machine is None:
             return
         copy = self.copies[number]
@@ -332,7 +333,7 @@ class Replicator:
     # -- handing over --------------------------------------------------------------------------------------------------
 
     async def wait_until_replicated(self, machine: AntiEntropy, timeout_s: float, *, is_needed: bool) -> bool:
-        """Wait until other nodes have stored all writes of this one. Returns whether they have, or no such node is up.
+        """Wait until other nodes have stored this node's writes, or none is up that could. Returns False on timeout.
 
         With ``is_needed``, also wait while all nodes that could store the writes are silent.
         """

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
 from zmesh.state.protocol.placement import Placement, PlacementCandidate, majority
 
-MAX_PARTNERS: Final = 192  # as many as can hold shards
+MAX_PARTNERS: Final = 192  # 64 shards with 3 replicas each
 PARTNER_STARTS: Final = 8  # a partner that was absent for so many starts of this node counts as permanently gone
-# Each fresh replica id stays in the contexts forever, so a program that starts all the time gets only so many.
+# Fresh replica ids are rate-limited, because each stays in the contexts forever, and a program may restart constantly.
 FRESH_AT_ONCE: Final = 16
 FRESH_EVERY_MS: Final = 86_400_000
 
@@ -30,7 +30,7 @@ Groups = Sequence[tuple[str, ...]]  # the replicas of a shard and, while it move
 class MarkerDisk(Protocol):
     """Stores a ``DiskMarker`` together with the shards, so that it is rolled back whenever they are."""
 
-    marker: bytes  # when the disk was opened; empty if there was none
+    marker: bytes  # the marker at the time of opening, or empty if there was none
 
     def write_marker(self, marker: bytes, on_done: OnDone) -> None:
         """Replace the marker, after all earlier writes."""
@@ -39,11 +39,10 @@ class MarkerDisk(Protocol):
 class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     """A few bytes in the weak store's file about the file itself."""
 
-    serial: int = 0  # grows with the contents; the Raft store has the same or an earlier one
-    partners: tuple[
-        tuple[PlacementCandidate, int], ...
-    ] = ()  # each with the starts of this node since it was last seen
-    fresh_until_ms: int = 0  # a leaky bucket: when the fresh replica ids so far have drained from it
+    serial: int = 0  # The serial grows as the file changes. The Raft store has the same value or a lower one.
+    # Each partner comes with the number of times that this node has started since it last saw the partner.
+    partners: tuple[tuple[PlacementCandidate, int], ...] = ()
+    fresh_until_ms: int = 0  # when the leaky bucket that limits fresh replica ids will be empty
 
 
 class DiskHistory:
@@ -61,7 +60,7 @@ class DiskHistory:
             marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
             marker = DiskMarker()
-        # from earlier starts
+        # These nodes were partners during earlier runs of this node.
         self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
         aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
         self._marker = replace(marker, partners=aged)
@@ -103,7 +102,7 @@ class DiskHistory:
     def misses_replica(
         self, shard: int, candidates: Sequence[PlacementCandidate], chosen: Sequence[PlacementCandidate]
     ) -> bool:
-        """Whether a node is away that may have dots of this one in a shard, which no node that is up has.
+        """Whether an absent node may be the only one to know some of this node's dots in a shard.
 
         The shard may have been placed on all ``candidates``, or on those ``chosen`` for their machines.
         """
@@ -135,8 +134,7 @@ class IncompleteShards:
     def __init__(self, own: str) -> None:
         self._own = own
         self._shards: dict[int, None] = {}
-        # By shard: the nodes that it was synchronised with since the start. That may happen before a rollback is
-        # noticed.
+        # Maps each shard to the nodes that it has synchronised with since the start, even before a rollback is noticed.
         self._read: dict[int, dict[str, None]] = {}
 
     def __contains__(self, shard: int) -> bool:
@@ -156,7 +154,7 @@ class IncompleteShards:
         return isinstance(message, ReadRequest | Push) and message.shard in self
 
     def disclaimed(self, digest: Digest) -> list[Digest]:
-        """The digest, with no epoch for these shards: so no new replica takes them for all that a quorum has."""
+        """Split a digest so that incomplete shards carry no epoch, and a new replica does not count them."""
         if not self._shards:
             return [digest]
         whole = tuple(each for each in digest.shards if each.shard not in self)
@@ -171,7 +169,7 @@ class IncompleteShards:
             read[node] = None
 
     def awaited(self, shard: int, groups: Groups) -> list[str]:
-        """The replicas that the copy still has to be synchronised with: all of them, or some."""
+        """Return the unsynchronised replicas of each group that the copy has not yet heard enough from."""
         if not any(self._own in group for group in groups):
             return []  # if it becomes a replica, it gets the shard as any new one does
         read = self._read.get(shard, {})
@@ -183,7 +181,7 @@ class IncompleteShards:
         return list(awaited)
 
     def mark_complete(self, shard: int, groups: Groups) -> bool:
-        """Count the shard as complete if it has caught up. Returns whether it has just now."""
+        """Mark a shard as complete if it has caught up. Returns whether this call has done so."""
         if shard not in self or self.awaited(shard, groups):
             return False
         del self._shards[shard]

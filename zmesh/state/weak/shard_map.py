@@ -44,10 +44,10 @@ class ShardMap:
         self._placement = Placement()
         self._previous_placement = Placement()
         self.epoch: Epoch | None = None
-        self.is_leaving = False  # then this node is no fallback replica
+        self.is_leaving = False  # A node that is leaving is not a fallback replica.
         # The result of the last ``update``:
         self.candidates: list[PlacementCandidate] = []
-        self.chosen: tuple[PlacementCandidate, ...] = ()  # by ``choose``
+        self.chosen: tuple[PlacementCandidate, ...] = ()  # the candidates that ``choose`` has selected
         self.replicas: ReplicasByShard = ()
         self.previous_replicas: ReplicasByShard = ()  # empty unless shards are moving
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
@@ -62,7 +62,8 @@ class ShardMap:
         while no other node is up, or while a node of an earlier version is: all nodes must compute the same placement.
         """
         records = sorted(self._eligible_records(), key=lambda record: record.node_id)
-        if all(record.sparse_heartbeats for record in records):  # which came in the same version as ephemeral machines
+        # ``sparse_heartbeats`` was introduced in the same version as ephemeral machines.
+        if all(record.sparse_heartbeats for record in records):
             records = [record for record in records if not is_ephemeral(record.certificate)] or records
         return [PlacementCandidate(record.node_id, record.zone) for record in records]
 
@@ -103,7 +104,7 @@ class ShardMap:
         return self.is_up(node_id) or node_id in self.replaceable_replicas()
 
     def replaceable_replicas(self) -> list[str]:
-        """Of only two replicas, those that are down while another node of their machine is up."""
+        """If there are only two replicas, return each that is down while another node of its machine is up."""
         replicas = (self.epoch.before or self.epoch.nodes) if self.epoch else ()
         if len(replicas) != MIN_NODES or not self._all_place_by_machine():
             return []
@@ -133,7 +134,7 @@ class ShardMap:
         return list(zip(self._placement.all_replicas(), previous.all_replicas(), strict=True))
 
     def replicas_blocking_move(self) -> list[str]:
-        """The previous replicas that are down, of those shards for which a whole quorum is down."""
+        """Return the previous replicas that are down, for each shard that has lost a majority of them."""
         if self.epoch is None:
             return []
         up = {record.node_id for record in self._registry.records_up()}

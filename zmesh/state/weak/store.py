@@ -32,15 +32,15 @@ from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.usage import KeyWatchers, ShardUse
 
 FLUSH_S: Final = 3.0  # how long ``flushed`` waits for a disk that fails
-PLACEMENT_S: Final = 0.2  # between two checks which nodes are up
-CONNECT_S: Final = 0.1  # between two checks which connections are needed
-EXPIRE_S: Final = 1.0  # between two checks for expired values and idle shards
-SCRUB_S: Final = 2.0  # between two removals of the remains of values that this node may not read
+PLACEMENT_S: Final = 0.2  # the interval between checks of which nodes are up
+CONNECT_S: Final = 0.1  # the interval between checks of which connections are needed
+EXPIRE_S: Final = 1.0  # the interval between checks for expired values and idle shards
+SCRUB_S: Final = 2.0  # the interval between scrubs of unreadable values from the file
 IDLE_S: Final = 60.0  # how long a shard stays unused before it is released
 FIRST_S: Final = 10.0  # how long the first reader of a shard waits for another node's copy, if one is up that has it
-CLIENT_S: Final = 10.0  # the same on a client, which has no copy of its own
+CLIENT_S: Final = 10.0  # how long a client, which has no copy of its own, waits for a replica
 VERIFY_S: Final = 1.0  # how long the first writer after a restart waits for that copy, before it takes a fresh id
-HAND_OVER_S: Final = 10.0  # how long a leaving node waits until those that are up have its writes; its file keeps them
+HAND_OVER_S: Final = 10.0  # how long a leaving node waits for its writes to replicate; they also stay in its file
 MAX_TTL_S: Final = 100 * 365 * 86_400.0
 
 NOT_STORED_FOR_CLIENT: Final = (
@@ -89,7 +89,8 @@ class WeakStore:
         self._strong = strong
         self._own = own
         self._is_client = is_client
-        self._is_transient = is_client or is_ephemeral  # its writes are safe only once another node has stored them
+        # A transient node's writes are safe only once another node has stored them.
+        self._is_transient = is_client or is_ephemeral
         self._clock = clock
         self.wall_ms = wall_ms
         self._storage = storage
@@ -99,7 +100,7 @@ class WeakStore:
         self._timers = timers
         self._loop = asyncio.get_running_loop()
         self._thread = LoopThread(self._loop)
-        self.tasks = Tasks(incidents)  # each is ended by whoever has started it
+        self.tasks = Tasks(incidents)  # Whoever starts a task must end it.
 
         self.access_check = WeakAccessCheck(access, clock, self._dots_of)
         self.watchers = KeyWatchers(own, self.access_check, incidents)
@@ -170,7 +171,7 @@ class WeakStore:
     async def _open(self) -> None:
         if self._storage is not None:
             self._disk = await self._open_disk(self._storage)
-        # a node that wrongly believes to be alone would store all shards, and send its writes to no other node
+        # Wait for the other nodes. A node that wrongly thinks it is alone would keep all shards and writes to itself.
         await self._others_met()
         disk = self._disk
         machine = AntiEntropy(
@@ -229,11 +230,11 @@ class WeakStore:
             use.shard = machine.shard(use.number)
             self.replicator.connect_partners()
         if use.shard is None:
-            raise LookupError  # never: an observed shard has a copy
+            raise LookupError  # This cannot happen, because an observed shard has a copy.
         return use.shard
 
     def writable_now(self, use: ShardUse) -> Shard | None:
-        """The copy to write to, or None: then call ``writable``. It is always None while a policy is in force."""
+        """Return the copy to write to, or None if ``writable`` must be awaited, as it always must under a policy."""
         self._thread.check()
         return use.writable
 
@@ -274,7 +275,7 @@ class WeakStore:
             )
         if not use.is_synchronised and not self.shard_map.is_alone(use.number):
             await self._wait_for_first_copy(use)
-            use.is_synchronised = True  # or the replicas do not answer, and no better copy can be had
+            use.is_synchronised = True  # Even if no replica has answered, no better copy is available.
         if is_first:
             await self.replicator.merge_one_replica(use.number, FIRST_S)
             use.was_read = True
@@ -376,7 +377,7 @@ class WeakStore:
 
     @property
     def open_quorums(self) -> int:
-        """See ``Replicator.open_quorums``."""
+        """The number of tickets and ack requests of unfinished QUORUM operations."""
         return self.replicator.open_quorums
 
     # -- the mesh's policy ---------------------------------------------------------------------------------------------
@@ -388,7 +389,7 @@ class WeakStore:
         for use in self.uses:
             use.writable = None
         if self.replicator.machine is not None:
-            # for a change of roles, which is not announced beforehand
+            # A change of roles does not call ``_policy_will_change``, so start the hand-over period here too.
             self.access_check.policy_changed(candidate.node for candidate in self.shard_map.candidates)
             self.replicator.update_placement()
             self._apply_rights()
@@ -488,7 +489,7 @@ class WeakStore:
             use.drop()  # later writes raise ``NotJoined``
         if self.replicator.machine is None:
             return
-        with suppress(NetworkError):  # of the disk, which has been reported already
+        with suppress(NetworkError):  # The disk's error has already been reported.
             await self.committer.wait_until_committed()
         if self.committer.disk_error is None:
             self._redactor.scrub(self._disk)

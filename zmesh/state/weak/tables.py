@@ -34,7 +34,7 @@ _PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
 _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
 _BLOB_BITS: Final = 32
 
-# the row key (column ``place``) is one byte for the shard, then the key; a row without a key has the context
+# A row key (column ``place``) is one byte for the shard, followed by the key. The row without a key holds the context.
 _Row = tuple[bytes, bytes, int]
 
 
@@ -74,7 +74,7 @@ class Shards:
         self.marker = journal.run(_read_marker)  # see ``write_marker``; empty if there is none, or it is damaged
 
     def write_marker(self, marker: bytes, done: Done[None] | None = None) -> None:
-        """Replace a few bytes that the node keeps about the file itself. Versions without them leave them alone."""
+        """Replace the ``DiskMarker``, a few bytes about the file itself. Earlier versions leave it untouched."""
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (marker, crc32(marker)))
@@ -97,7 +97,7 @@ class Shards:
                     put.append(_pack_row(row_key, blob))
 
         def write(connection: sqlite3.Connection) -> None:
-            _DELETE.run(connection, gone)  # first, as it makes room for the rest
+            _DELETE.run(connection, gone)  # Delete first, to make room for the new rows.
             if added := sum(len(row[0]) + len(row[1]) for row in put if len(row[0]) > 1):
                 self._journal.claim(added)
             _PUT.run(connection, put)
@@ -168,7 +168,7 @@ def _pack_row(row_key: bytes, blob: bytes) -> _Row:
 def _is_whole(row_key: object, blob: object, checksum: object) -> bool:
     if not (isinstance(row_key, bytes) and isinstance(blob, bytes)):
         return False
-    key_crc = crc32(row_key)  # as in ``_pack_row``; this saves a call and a tuple for each of 100,000 rows
+    key_crc = crc32(row_key)  # ``_pack_row`` is inlined here, because this runs for every row of the file.
     return key_crc >> 1 << _BLOB_BITS | crc32(blob, key_crc) == checksum
 
 

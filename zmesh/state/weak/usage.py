@@ -32,9 +32,9 @@ class ShardUse:
         self.number = number
         self.shard: Shard | None = None  # None while the shard is not in use
         self.writable: Shard | None = None  # the same copy, once it may be written to
-        self.is_touched = False  # since the last check for idle shards
+        self.is_touched = False  # whether the shard was used since the last check for idle shards
         self.used_at = 0.0
-        self.watchers = 0  # watches, which keep the shard in use
+        self.watchers = 0  # the number of watches, which keep the shard in use
         self.is_synchronised = False  # another node's copy has been merged into this one
         self.was_read = False  # only the first reader of a copy asks all replicas
         self.synchronised: asyncio.Event = asyncio.Event()

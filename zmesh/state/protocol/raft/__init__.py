@@ -7,7 +7,7 @@ snapshots.
 
 - ``node``: ``Raft``, the entry point, with elections and the roles of follower and candidate
 - ``leader``: replication, commits, reads and changes of members
-- ``log``: the state that all roles share: term, vote, log, and what of it is on the disk
+- ``log``: the state that all roles share: term, vote, log, and how much of that state is on disk
 - ``messages``: all inputs and outputs
 - ``rollback_detection``: notices a member whose disk was rolled back
 """
