@@ -17,7 +17,14 @@ from tests.transport.ends import MOMENT_S, End, cut_all, ends, turns, until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.node.control.admission import HOLD_S
-from zmesh.transport.connections import EXIT_S, RETRY, STEADY_S, TLS_FALLBACK_S, UNIX_FALLBACK_S, PeerTransport
+from zmesh.transport.connections import (
+    RECONNECT_DELAY_S,
+    RETRY,
+    STEADY_S,
+    TLS_FALLBACK_S,
+    UNIX_FALLBACK_S,
+    PeerTransport,
+)
 from zmesh.transport.tls import TlsConnection
 from zmesh.transport.zeromq import NoMoreFiles
 
@@ -240,7 +247,7 @@ async def test_both_connections_end_if_one_breaks_before_the_peer_has_the_marker
         way.dealer.pull_out() if broken == "zeromq" else cut_all()
         await turns()
         assert way.state == ("", False)
-        await a.clock.advance(EXIT_S)
+        await a.clock.advance(RECONNECT_DELAY_S)
         assert (way.state, way.told) == (("", True), ["connected", "disconnected"])
 
 
@@ -263,7 +270,7 @@ async def test_zeromq_takes_over_from_a_connection_that_breaks_soon(tmp_path):
         way = Dialling(a, b)
         await a.clock.advance(STEADY_S - 1)
         cut_all()
-        await a.clock.advance(EXIT_S - MOMENT_S)
+        await a.clock.advance(RECONNECT_DELAY_S - MOMENT_S)
         assert (way.state, way.told) == (("", False), ["connected"]), "the peer's process may still be exiting"
         await a.clock.advance(2 * MOMENT_S)
         assert (way.state, way.told) == (("", True), ["connected", "disconnected"])
@@ -282,10 +289,10 @@ async def test_a_connection_that_has_lasted_is_reopened_at_once_and_earlier_fail
         b.inbound.start()
         await a.clock.advance(4 * RETRY.first_s + STEADY_S)
         cut_all()
-        await a.clock.advance(EXIT_S)
+        await a.clock.advance(RECONNECT_DELAY_S)
         assert (way.state, way.told[-3:]) == (("unix", False), ["connected", "disconnected", "connected"])
         cut_all()
-        await a.clock.advance(EXIT_S + RETRY.first_s + MOMENT_S)
+        await a.clock.advance(RECONNECT_DELAY_S + RETRY.first_s + MOMENT_S)
         assert way.state == ("unix", False)
 
 

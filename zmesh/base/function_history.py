@@ -18,14 +18,14 @@ from zmesh.base.public import exported_from
 
 MINUTE_MS: Final = 60_000
 KEPT_MINUTES: Final = 60
-MAX_SERIES: Final = 1000  # a function has one for its calls, and one for its jobs
-QUEUE_SAMPLE_S: Final = 1.0  # between two samples of a busy function's mailbox
+MAX_SERIES: Final = 1000  # A function has one series for its calls, and one for its jobs.
+QUEUE_SAMPLE_S: Final = 1.0  # A busy function's mailbox is sampled at this interval.
 # Histogram buckets from 10 us to two days. Their midpoints are within 10 % of every duration in them.
 BUCKET_RATIO: Final = 2**0.25
 BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(137))
 
 WorkKind = Literal["calls", "jobs"]
-SeriesKey = tuple[str, WorkKind]  # with the function's name
+SeriesKey = tuple[str, WorkKind]  # (function name, kind of work)
 _Count = Annotated[int, Meta(ge=0, le=2**48)]
 _Bucket = Annotated[int, Meta(ge=0, le=len(BUCKET_BOUNDS_S))]
 
@@ -66,12 +66,12 @@ class MinuteRecord(Struct, array_like=True):
 
     function: Annotated[str, Meta(max_length=500)]
     kind: WorkKind
-    minute: _Count  # since the epoch, by the node's clock
+    minute: _Count  # minutes since the epoch, on the node's clock
     durations: dict[_Bucket, _Count]
     errors: _Count = 0
     queue_peak: _Count = 0
     queue_last: _Count = 0
-    revision: _Count = 0  # orders the changes of all records of a node
+    revision: _Count = 0  # Revisions order the changes to all records of a node.
 
 
 # -- one node ----------------------------------------------------------------------------------------------------------
@@ -89,13 +89,13 @@ class SeriesRecorder:
         self._owner = owner
         self.clock = owner.clock
         self.records: deque[MinuteRecord] = deque(maxlen=KEPT_MINUTES)
-        self._durations: dict[int, int] = {}  # of the last record
+        self._durations: dict[int, int] = {}  # the histogram of the newest record
         self._refresh_at = -inf
         self._queued = 0
-        self._sampled_queues: dict[object, Callable[[], int]] = {}  # by owner
+        self._sampled_queues: dict[object, Callable[[], int]] = {}  # The keys are the queues' owners.
 
     def record(self, began: float, deadline: float | None = None) -> None:
-        """Count a call or an attempt that has just ended; after its deadline, as an error. Times are by ``clock``."""
+        """Count a call or attempt that has just ended. A missed deadline is an error. Times come from ``clock``."""
         now = self.clock()
         if now >= self._refresh_at:
             self._refresh()
@@ -133,7 +133,7 @@ class SeriesRecorder:
         self._refresh_at = -inf
 
     def sample_queue(self) -> None:
-        """Waiting calls count as a change, so that they are reported even if none ends."""
+        """Sample a nonempty queue of calls, so that waiting calls are reported even if no call finishes."""
         if self._key[1] == "calls" and self._queue_length():
             self._refresh()
 
@@ -158,12 +158,13 @@ class HistoryRecorder:
     def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
         self.clock = clock
         self.wall_ms = wall_ms
-        self.on_change: list[Callable[[], None]] = []  # called in the middle of a change: they must read it later
+        # These callbacks run in the middle of a change, so they must defer reading the records.
+        self.on_change: list[Callable[[], None]] = []
         self._revisions = count(1)
         self._series: dict[SeriesKey, SeriesRecorder] = {}
 
     def series(self, function: str, kind: WorkKind) -> SeriesRecorder:
-        """Beyond ``MAX_SERIES``, the result is a recorder that nobody reads."""
+        """Return the recorder of a series. Once there are ``MAX_SERIES``, new series are recorded but never read."""
         key = function, kind
         series = self._series.get(key)
         if series is None:
@@ -173,7 +174,7 @@ class HistoryRecorder:
         return series
 
     def note_change(self) -> int:
-        """Returns the revision of the change."""
+        """Notify the ``on_change`` callbacks, and return the revision for the change."""
         for callback in self.on_change:
             callback()
         return next(self._revisions)
@@ -202,17 +203,18 @@ class _MinuteTotal:
         self.durations: Counter[int] = Counter()
         self.errors = 0
         self.queue_peak = 0
-        self.queue_last = 0  # only of jobs, whose queue keeps its length until a worker reports another
+        # Only jobs use this field. Their queue length carries over until a worker reports a new length.
+        self.queue_last = 0
 
 
 class HistoryTotals:
     """The sums of all nodes' records. Their size does not depend on the number of nodes."""
 
     def __init__(self) -> None:
-        self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # by minute
+        self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # The inner keys are minutes.
 
     def add(self, minute: int, record: MinuteRecord, previous: MinuteRecord | None) -> None:
-        """Add what is new in a record. ``previous`` is the last that was added for the same node and series."""
+        """Add the difference between a record and ``previous``, the last record of the same node and series."""
         key = record.function, record.kind
         if key not in self._series and len(self._series) >= MAX_SERIES:
             return
@@ -227,7 +229,7 @@ class HistoryTotals:
             total.queue_last = record.queue_last
         else:
             total.queue_peak += max(0, record.queue_peak - previous.queue_peak)
-        if len(minutes) > KEPT_MINUTES + 1:  # one more has the queue's length at the start of the hour
+        if len(minutes) > KEPT_MINUTES + 1:  # The extra minute gives the queue's length at the start of the hour.
             del minutes[min(minutes)]
 
     def prune(self, now_minute: int, served: Collection[str]) -> None:

@@ -1,8 +1,8 @@
 """Incidents: refusals, dropped frames and faults that an operator should know of.
 
-Every component reports to an ``IncidentLog``. On the event loop, that is the ``incidents`` of the node's context. The
-control thread and the relay thread have their own logs, whose incidents are passed to the loop. There the node logs
-them, and publishes them to the program.
+Every component reports to an ``IncidentLog``. On the event loop, that is ``NodeRuntime.incidents``. The control thread
+and the relay thread have their own logs, whose incidents are passed to the loop. There the node logs them, and
+publishes them to the program.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from zmesh.base.model import message_sources
 from zmesh.base.public import exported_from
 
 UNKNOWN: Final = "an unknown address"
-MAX_SOURCES: Final = 1024  # reported for each kind: strangers may use any number of addresses
+MAX_SOURCES: Final = 1024  # The sources per kind are limited, because strangers can use any number of addresses.
 
 
 @exported_from("zmesh")
@@ -72,8 +72,8 @@ class IncidentKind(enum.StrEnum):
     VIEW_TOO_LARGE = "view_too_large"  # a membership update does not fit into a control frame
     WRONG_CLOCK = "wrong_clock"  # the clocks of two machines differ by minutes
     ENROLMENT_FAILED = "enrolment_failed"  # a machine with a join string could not be admitted
-    CERTIFICATE_EXPIRES = "certificate_expires"  # this machine's certificate ends soon, or has ended
-    EXPIRED_CERTIFICATE = "expired_certificate"  # a peer's certificate has ended, so the peer is refused
+    CERTIFICATE_EXPIRES = "certificate_expires"  # this machine's certificate expires soon, or has expired
+    EXPIRED_CERTIFICATE = "expired_certificate"  # a peer's certificate has expired, so the peer is refused
     RENEWAL_FAILED = "renewal_failed"  # this node's certificate could not be renewed
     RENEWAL_REFUSED = "renewal_refused"  # this node did not renew the certificate of another machine
     UNUSABLE_CERTIFICATE = "unusable_certificate"  # the gateway cannot use its changed certificate file
@@ -87,7 +87,7 @@ class IncidentKind(enum.StrEnum):
     # The audit log
     AUDIT_FAILED = "audit_failed"  # the audit log cannot be written
     AUDIT_RESTORED = "audit_restored"  # the audit log is written again
-    AUDIT_CHANGED = "audit_changed"  # a peer has countersigned other entries than this node's audit log has
+    AUDIT_CHANGED = "audit_changed"  # a peer has countersigned entries that differ from this node's audit log
     AUDIT_REWOUND = "audit_rewound"  # a peer's audit log no longer has what this node has countersigned
 
     # Agents, messages and work
@@ -110,10 +110,10 @@ class IncidentKind(enum.StrEnum):
     MESSAGES_WAITING = "messages_waiting"  # durable messages wait for an agent that is not there
     WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
     WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
-    WORK_PUT_OFF = "work_put_off"  # processes have ended during a singleton or a periodic run, so it waits for a while
+    WORK_PUT_OFF = "work_put_off"  # a singleton or periodic task backs off, because processes died while running it
     WORK_WAITS = "work_waits"  # a singleton or periodic work cannot run, because the Raft store cannot be used
-    RUN_OVERDUE = "run_overdue"  # a run of periodic work has not ended, and the next one is left out
-    LEASE_LOST = "lease_lost"  # a lock, an election or work of this node has ended against its will
+    RUN_OVERDUE = "run_overdue"  # a run of periodic work has not ended, so the next run is skipped
+    LEASE_LOST = "lease_lost"  # this node has lost the lease of a lock, an election or its work
     SLOW_LEASE = "slow_lease"  # the Raft store renews leases slowly, so a take-over of work would take longer
     INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files
@@ -129,7 +129,7 @@ class IncidentKind(enum.StrEnum):
     JOB_STEPS_UNUSED = "job_steps_unused"  # a job has resumed without some recorded steps, so work may be done twice
     KEYED_FAILED = "keyed_failed"  # the factory, handler or ``stop()`` of a keyed agent has raised an error
     KEYED_HUNG = "keyed_hung"  # the handler or the ``stop()`` of a keyed agent did not end in time
-    KEYED_HELD_UP = "keyed_held_up"  # a busy keyed agent keeps its node from handing it over
+    KEYED_HELD_UP = "keyed_held_up"  # a keyed agent is too busy to be moved to another node
     KEYED_CIRCLE = "keyed_circle"  # keyed agents wait for each other
     ACTOR_STATE_LARGE = "actor_state_large"  # the state of an actor is close to its size limit
     WORKER_CRASH_LOOP = "worker_crash_loop"  # a worker process of ``zmesh-node --workers`` keeps exiting
@@ -221,9 +221,10 @@ class IncidentLog:
     def __init__(self, notify: Callable[[Incident], None]) -> None:
         self._notify = notify
         self._counts: Counter[IncidentKind] = Counter()
-        self._reported: dict[IncidentKind, dict[str, None]] = {}  # sources, by kind: no flood of one kind hides another
-        self._nameless: dict[IncidentKind, str] = {}  # reasons, by kind
-        self._lasting: dict[IncidentKind, dict[str, Incident]] = {}  # by kind and source
+        # The reported sources are kept per kind, so that a flood of one kind cannot hide another kind.
+        self._reported: dict[IncidentKind, dict[str, None]] = {}
+        self._nameless: dict[IncidentKind, str] = {}  # the pending reason of each kind with an unknown source
+        self._lasting: dict[IncidentKind, dict[str, Incident]] = {}  # ongoing faults, by kind and source
 
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
         """Count an incident, and report it if it is new. Returns whether it was reported.
@@ -237,9 +238,9 @@ class IncidentLog:
         return self._report_if_new(kind, source, reason)
 
     def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False) -> None:
-        """Report a fault that lasts, and list it in ``problems`` until ``end``. Later calls only renew its reason.
+        """Report an ongoing fault, and list it in ``problems`` until ``end``. Later calls only update its reason.
 
-        While ``is_quiet``, it is only listed: that is for a fault of the mesh that does not hinder this node.
+        With ``is_quiet``, the fault is listed but not reported. Use that if the fault does not affect this node.
         """
         lasting = self._lasting.setdefault(kind, {})
         if source in lasting and (is_quiet or lasting[source].count):
@@ -257,7 +258,7 @@ class IncidentLog:
                 self._notify(lasting[source])
 
     def end(self, kind: IncidentKind, *, source: str) -> None:
-        """The fault of ``begin`` is over, if there was one. When it begins again, it is reported again."""
+        """End an ongoing fault, if there is one. If the fault recurs, ``begin`` reports it again."""
         self._lasting.get(kind, {}).pop(source, None)
 
     def problems(self) -> list[Incident]:

@@ -5,7 +5,7 @@ There is no central directory. A node first *discovers* addresses at which other
 that fail. That protocol runs on the control thread (``zmesh.node.control``). Its results reach the event loop as
 notices, and are applied to a table of which every node has its own copy. So looking up an agent never uses the network.
 
-- ``registry``: ``Registry``, the public view of that table, with the choice of the node that an agent's messages go to
+- ``registry``: ``Registry``, the public view of that table, which also resolves an agent's id to its node
 - ``member_table``: the table itself, and the events that its changes cause
 - ``agent_index``: agents by id, by capability and by queue
 - ``event_stream``: a snapshot and all later events, for any number of watchers

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Load the keys' libraries when a name is first used, as ``zmesh`` does."""
+        """Import the public API, and with it the cryptography libraries, when a name is first used."""
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh.security' has no attribute {name!r}")
         api = import_module("zmesh.security.api")

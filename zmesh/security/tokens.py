@@ -34,12 +34,13 @@ from zmesh.security.crypto.keys import (
 from zmesh.security.policy.rules import EVERYONE, Grant, Policy
 from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
 
-PREFIX: Final = "zmt_"  # lets tools that search texts for secrets find tokens
+PREFIX: Final = "zmt_"  # The prefix lets secret scanners recognize tokens.
 SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 LOCK_TIMEOUT_S: Final = 10.0
-FRESH_S: Final = 0.002  # the file is checked at most this often, so a change waits this long before it returns
+# The file is checked at most this often. A writer waits this long, so that its change is in effect when it returns.
+FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -88,7 +89,7 @@ def limits_of(may: Sequence[str]) -> Policy:
     return Policy((), [Grant(EVERYONE, sentence.act, sentence.target) for sentence in sentences])
 
 
-_remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # each request of a token needs them
+_remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # Every request with a token needs its limits.
 
 
 @exported_from("zmesh.security")
@@ -103,7 +104,7 @@ class Tokens:
         """``directory`` is the mesh's directory."""
         self._path = directory / "tokens.msgpack"
         self._lock = FileLock(directory / "tokens.lock")
-        self._seen: tuple[int, int, int] | None = None  # the state of the file that ``_known`` was read from
+        self._seen: tuple[int, int, int] | None = None  # the file's inode, mtime and size when it was last read
         self._known: dict[bytes, Token] = {}
         self._fresh_until = 0.0
 
@@ -118,9 +119,9 @@ class Tokens:
         return token if token is not None and now_ms < token.expires_ms else None
 
     def known(self) -> Mapping[bytes, Token]:
-        """The tokens by their digests, also expired ones. It is the same object until the file changes.
+        """Return all tokens by digest, including expired tokens. The same object is returned until the file changes.
 
-        ``make`` and ``revoke`` count from when they return. A file that is changed in another way counts within 2 ms.
+        ``make`` and ``revoke`` are in effect when they return. Any other change to the file takes effect within 2 ms.
         """
         if (now := time.monotonic()) < self._fresh_until:
             return self._known

@@ -1,9 +1,9 @@
 """Carries frames between nodes, encrypted and authenticated.
 
-A frame is a string of bytes to this package. It does not number, acknowledge or resend frames: ``zmesh.messaging`` does
-that. What it guarantees is that the receiver knows which node has sent a frame, and that the frames of one connection
-arrive in order. It uses a Unix socket within a machine. Between machines it uses ZeroMQ with CURVE, or TLS if both
-nodes choose that. A peer that cannot be dialled is reached through a relay.
+This package treats a frame as opaque bytes. It does not number, acknowledge or resend frames: ``zmesh.messaging`` does
+that. The transport guarantees that the receiver knows which node has sent a frame, and that the frames of one
+connection arrive in order. It uses a Unix socket within a machine. Between machines it uses ZeroMQ with CURVE, or TLS
+if both nodes choose that. A peer that cannot be dialled is reached through a relay.
 
 The components import only ``interfaces.py``, so that the simulator can replace the rest.
 

@@ -42,12 +42,13 @@ from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, Su
 # How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
 # ZAP handler may not know this node yet.
 UNIX_FALLBACK_S: Final = 0.5
-TLS_FALLBACK_S: Final = 0.05  # the same for another machine, whose firewall may drop packets to that port
-# The pause after a direct connection has broken. If the peer's process died, the kernel closes its sockets one after
-# the other: an immediate reconnection could still succeed at the next one.
-EXIT_S: Final = 0.05
+# The fallback delay for a peer on another machine, whose firewall may drop packets to the TLS port.
+TLS_FALLBACK_S: Final = 0.05
+# The delay before reconnecting after a direct connection breaks. The kernel closes a dead process's sockets one by one,
+# so an immediate attempt could reach a socket that is about to close.
+RECONNECT_DELAY_S: Final = 0.05
 STEADY_S: Final = 5.0  # a direct connection that lasted this long is reopened at once
-RETRY: Final = Backoff(1.0, 60.0)  # before the next attempt at a direct connection
+RETRY: Final = Backoff(1.0, 60.0)  # the backoff between attempts at a direct connection
 
 
 class PeerTransport:
@@ -73,7 +74,7 @@ class PeerTransport:
         least_wait_s: float = 0.0,
         timeout_scale: float = 1.0,
     ) -> None:
-        """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
+        """``dealer`` creates the ZeroMQ transport from two callbacks, for connection and disconnection.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
@@ -89,14 +90,15 @@ class PeerTransport:
         self._connected = connected
         self._disconnected = disconnected
         self._address = PeerAddress("", b"")
-        self._fingerprint = ""  # of the peer's key
+        self._peer_fingerprint = ""
         self._direct: UnixConnection | TlsConnection | None = None
-        self.send = self._dealer.send  # of the connection in use
+        self.send = self._dealer.send
         self._uses_direct = False
         self._direct_since = 0.0
-        self._has_failed = False  # the last attempt at a direct connection
+        self._last_direct_attempt_failed = False
         self._retry_s = RETRY.first_s
-        self._timer: asyncio.TimerHandle | None = None  # for switching to ZeroMQ, or for the next direct attempt
+        # The timer triggers either the fallback to ZeroMQ or the next attempt at a direct connection.
+        self._timer: asyncio.TimerHandle | None = None
         self.is_open = False
 
     @property
@@ -106,12 +108,12 @@ class PeerTransport:
 
     @property
     def is_local(self) -> bool:
-        """Whether the connection is a Unix socket. One to a loopback address may lead into a tunnel."""
+        """Whether the connection is a Unix socket. A loopback TCP connection does not count: it may be a tunnel."""
         return self._uses_direct and isinstance(self._direct, UnixConnection)
 
     @property
     def connection(self) -> str:
-        """See ``NodeInfo.connection``."""
+        """The name of the transport in use, as ``NodeInfo.connection`` reports it, or "" if disconnected."""
         if self._uses_direct and self._direct is not None:
             return self._direct.name
         return "tcp" if self._dealer.is_connected else ""
@@ -119,31 +121,32 @@ class PeerTransport:
     def open(self, address: PeerAddress) -> None:
         """Start connecting. Raises ``NoMoreFiles``."""
         self._address = address
-        self._fingerprint = fingerprint_of(address.curve_public)
+        self._peer_fingerprint = fingerprint_of(address.curve_public)
         self._retry_s = RETRY.first_s
         is_tried = self._try_direct()
         if not is_tried:
             self._dealer.open(address.endpoint, address.curve_public, address.path)
         self.is_open = True
-        self._opened[self._fingerprint] = self
+        self._opened[self._peer_fingerprint] = self
         if not is_tried:
             self._try_again_later()
-        elif self._has_failed:
-            self._open_dealer()  # at once: a port closed by a firewall should not cause a delay each time
+        elif self._last_direct_attempt_failed:
+            # Fall back immediately, so that a firewalled port does not delay every connection.
+            self._open_dealer()
 
     def close(self, linger_ms: int = 0) -> None:
         """Close the connection. Frames not sent within ``linger_ms`` are dropped; the session still has them."""
         self.is_open = False
-        if self._opened.get(self._fingerprint) is self:
-            del self._opened[self._fingerprint]
+        if self._opened.get(self._peer_fingerprint) is self:
+            del self._opened[self._peer_fingerprint]
         self._stop_timer()
-        self._close_direct()  # the peer reads frames that were already sent there
+        self._close_direct()  # The peer can still read the frames that were already sent.
         self._dealer.close(linger_ms)
 
     # -- direct connections --------------------------------------------------------------------------------------------
 
     def _try_direct(self) -> bool:
-        """Start a direct connection. Returns whether there is an address to try, which may belong to another node."""
+        """Start a direct connection, and return whether an attempt began. The address may belong to another node."""
         self._stop_timer()
         public_key = self._address.curve_public
         tls = self._address.tls
@@ -172,7 +175,11 @@ class PeerTransport:
         return True
 
     def _fall_back(self) -> None:
-        """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
+        """Use ZeroMQ until the direct connection is ready.
+
+        On a network that is known to be slow, an accepted TLS connection gets no fallback: a second handshake would not
+        be faster.
+        """
         if self._timeout_scale <= 1 or not isinstance(self._direct, TlsConnection):
             self._open_dealer()
         elif self._direct.is_about_to_dial:
@@ -182,7 +189,8 @@ class PeerTransport:
 
     def _try_again(self) -> None:
         if not self.is_connected:
-            self._disconnected()  # repeated: the first call may have come while the peer's process was exiting
+            # Report the disconnection again, because the peer's process may still have been exiting the first time.
+            self._disconnected()
             if not self.is_open or self._direct is not None:
                 return
         if not self._try_direct():
@@ -195,19 +203,18 @@ class PeerTransport:
             self._retry_s = RETRY.longer(self._retry_s)
 
     def _welcomed(self) -> None:
-        """The peer has accepted the direct connection."""
+        """Switch to the direct connection, which the peer has just accepted."""
         direct = self._direct
         if direct is None:
             return
         self._stop_timer()
-        self._has_failed = False
+        self._last_direct_attempt_failed = False
         if self._dealer.is_connected:
             marker = random.getrandbits(63) | 1
             if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
                 self._direct_ended()
                 return
-            # The DEALER is closed when the peer has received the marker. If it breaks before that, both connections are
-            # closed.
+            # The DEALER stays open until the peer has the marker. If the DEALER breaks first, both connections close.
             self._use_direct(direct)
         else:
             self._dealer.close()
@@ -220,15 +227,16 @@ class PeerTransport:
         self._direct_since = self._loop.time()
 
     def _direct_ended(self) -> None:
-        """The direct connection broke, or was refused."""
+        """Handle a direct connection that broke or was refused."""
         was_in_use = self._uses_direct
         self._close_direct()
         if was_in_use:
-            self._dealer.close()  # if it was still open, frames between the two connections may be lost
+            # If the DEALER is still open, the switch was incomplete, and frames may have been lost.
+            self._dealer.close()
             self._stop_timer()
-            self._timer = self._loop.call_later(EXIT_S, self._reconnect)
+            self._timer = self._loop.call_later(RECONNECT_DELAY_S, self._reconnect)
         else:
-            self._has_failed = True
+            self._last_direct_attempt_failed = True
             self._open_dealer()
             if self.is_open:
                 self._try_again_later()
@@ -261,7 +269,7 @@ class PeerTransport:
             try:
                 self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
             except OSError:  # too many open files
-                self.close()  # the link reopens it when it has something to send, and reports the cause
+                self.close()  # The link reopens the transport for its next send, and reports the cause.
 
     def _dealer_connected(self) -> None:
         if not self._uses_direct:
@@ -283,7 +291,7 @@ class PeerTransport:
 class NodeTransports:
     """Implements ``Transports`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
 
-    The callers close the objects that it creates. It does not own the context.
+    Callers must close the objects that this class creates. This class does not own the ZeroMQ context.
     """
 
     def __init__(
@@ -307,8 +315,8 @@ class NodeTransports:
 
         ``tls_socket`` is a listening socket, on which other machines connect over TLS.
         """
-        # Not ``loop.time``: uvloop's clock has steps of whole milliseconds, and acknowledgements are timed more finely.
-        # The wall clock is in nanoseconds, because a division is cheaper than a further function call.
+        # ``loop.time`` is too coarse to time acknowledgements, because uvloop's clock counts whole milliseconds. The
+        # wall clock is in nanoseconds, because a division is cheaper than another function call.
         self.clock: Callable[[], float] = monotonic
         self.lease_clock: Callable[[], float] = clock_with_sleep()
         self.wall_ns: Callable[[], int] = time_ns
@@ -322,8 +330,8 @@ class NodeTransports:
         self._uses_unix = uses_unix and has_abstract_sockets()
         self._uses_tls = uses_tls
         self._tls_socket = tls_socket
-        self._opened: dict[str, PeerTransport] = {}  # by fingerprint
-        self._tasks = Tasks(incidents)  # each transport ends its own
+        self._opened: dict[str, PeerTransport] = {}  # The keys are the peers' fingerprints.
+        self._tasks = Tasks(incidents)  # Each transport ends its own tasks.
         self._subscribers = UnixSubscribers()
         self._relays = relays
         self._least_wait_s = least_wait_s
@@ -412,8 +420,8 @@ class NodePublishSocket:
 class ChosenSubscription:
     """Implements ``SubscribeSocket``: over the publisher's Unix socket if it runs on this machine, else over a SUB.
 
-    Messages published while it switches may arrive twice or not at all. They are numbered, and the subscriber has gaps
-    repaired (``messaging/protocol/topics.py``).
+    Messages that are published during a switch may arrive twice or not at all. They are numbered, so the subscriber can
+    request the missing messages (``messaging/protocol/topics.py``).
     """
 
     def __init__(
@@ -426,7 +434,7 @@ class ChosenSubscription:
         new_socket: Callable[[], SubSocket],
         least_wait_s: float = 0.0,
     ) -> None:
-        """Raises ``NoMoreFiles``."""
+        """Start connecting to the publisher. Raises ``NoMoreFiles``."""
         self._loop = loop
         self._keys = keys
         self._address = address
@@ -436,10 +444,11 @@ class ChosenSubscription:
         self._fallback_s = max(UNIX_FALLBACK_S, least_wait_s)
         self._topics: dict[bytes, None] = {}
         self._unix: UnixConnection | None = None
-        self._is_welcome = False  # whether the Unix socket has accepted this node
+        self._is_unix_accepted = False
         self._socket: SubSocket | None = None
         self._retry_s = RETRY.first_s
-        self._timer: asyncio.TimerHandle | None = None  # for switching to a SUB, or for the next attempt over Unix
+        # The timer triggers either the fallback to a SUB or the next attempt at the Unix socket.
+        self._timer: asyncio.TimerHandle | None = None
         self._try_unix()
         if self._unix is None:
             self._use_socket()
@@ -447,7 +456,7 @@ class ChosenSubscription:
     def subscribe(self, topic: bytes) -> None:
         """Subscribe to a topic."""
         self._topics[topic] = None
-        if self._unix is not None and self._is_welcome:
+        if self._unix is not None and self._is_unix_accepted:
             self._unix.subscribe(topic)
         elif self._socket is not None:
             self._socket.subscribe(topic)
@@ -455,7 +464,7 @@ class ChosenSubscription:
     def unsubscribe(self, topic: bytes) -> None:
         """End all subscriptions to the topic."""
         del self._topics[topic]
-        if self._unix is not None and self._is_welcome:
+        if self._unix is not None and self._is_unix_accepted:
             self._unix.unsubscribe(topic)
         elif self._socket is not None:
             self._socket.unsubscribe(topic)
@@ -492,7 +501,7 @@ class ChosenSubscription:
         if self._timer is not None:
             self._timer.cancel()
         if self._unix is not None:
-            self._is_welcome = True
+            self._is_unix_accepted = True
             self._unix.receive_published(self._receive_published)
             for topic in self._topics:
                 self._unix.subscribe(topic)
@@ -506,7 +515,7 @@ class ChosenSubscription:
 
     def _ended(self) -> None:
         self._unix = None
-        self._is_welcome = False
+        self._is_unix_accepted = False
         if self._timer is not None:
             self._timer.cancel()
         self._use_socket_if_possible()
@@ -520,12 +529,12 @@ class ChosenSubscription:
                 self._socket.subscribe(topic)
 
     def _use_socket_if_possible(self) -> None:
-        with suppress(OSError):  # too many open files: the next attempt at the Unix socket tries this again
+        with suppress(OSError):  # There are too many open files. ``_try_again`` retries later.
             self._use_socket()
 
 
 def _ignore() -> None:
-    """A subscription sends nothing over ZeroMQ, so it need not wait for a marker."""
+    """Ignore the marker callback: a subscription sends no frames over ZeroMQ, so it needs no marker."""
 
 
 class NodeInbound:

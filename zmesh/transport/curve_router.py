@@ -23,16 +23,19 @@ from zmesh.security.crypto.keys import z85_encode
 from zmesh.transport import zeromq
 from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection, SocketMonitor, has_input
 
-MAX_FRAME_BYTES: Final = 128 * 1024 * 1024  # ZeroMQ closes the connection of a larger frame, without an error message.
-MAX_UNSENT_MESSAGES: Final = 256  # ZeroMQ queues this many for one connection, of which at most one is large.
-MESSAGES_PER_TICK: Final = 512  # After these, the event loop runs its other callbacks.
+# ZeroMQ silently closes a connection that sends a larger frame.
+MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
+MAX_UNSENT_MESSAGES: Final = 256  # ZeroMQ's send queue per connection. At most one of its messages is large.
+MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
 LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
-SEND_RETRIES: Final = Backoff(0.001, 0.1)  # A ROUTER cannot report which of its connections has room again.
+# A blocked send polls, because a ROUTER cannot report which of its connections has room again.
+SEND_RETRIES: Final = Backoff(0.001, 0.1)
 # Unfinished messages are measured at this interval, which grows with the connections so that it takes little CPU time.
 SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
-HEARTBEAT_BYTES: Final = 1024  # This much between two checks may be ZeroMQ's own heartbeats, which are never delivered.
+# This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
+HEARTBEAT_BYTES: Final = 1024
 
 
 class ConnectionListener(Protocol):
@@ -123,7 +126,7 @@ class CurveRouter:
         self._connections: dict[str, CurveConnection] = {}
         # The descriptors of open TCP connections, with None until their first message.
         self._descriptors: dict[int, CurveConnection | None] = {}
-        # By descriptor: the number of received bytes at which the connection's unfinished message began.
+        # Maps each descriptor to its count of received bytes at the start of its unfinished message.
         self._message_starts: dict[int, int] = {}
         self._size_check: asyncio.Handle | None = None
         self._ended: list[CurveConnection] = []
@@ -183,8 +186,8 @@ class CurveRouter:
         self._context.destroy(LINGER_MS)
 
     def send(self, routing_id: bytes, frames: Sequence[bytes]) -> zmq.MessageTracker | None:
-        """Send for a connection. Returns a tracker if the last frame is large. Raises ``zmq.ZMQError``."""
-        self._read_soon()  # Sending may consume the descriptor's edge.
+        """Send a message to a client. Returns a tracker if the last frame is large. Raises ``zmq.ZMQError``."""
+        self._read_soon()  # Sending may consume the edge-triggered read event.
         for frame in (routing_id, *frames[:-1]):
             self._send(frame, SNDMORE_NOBLOCK)
         is_large = len(frames[-1]) > zeromq.COPIED_BYTES
@@ -224,7 +227,7 @@ class CurveRouter:
             self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
 
     def _read_and_check_sizes(self) -> None:
-        """Finished messages that have arrived while the event loop was blocked must not count as one unfinished one."""
+        """Read first, so that complete messages that piled up are not mistaken for one large unfinished message."""
         self._read_soon()
         self._size_check = self._loop.call_soon(self._check_sizes)
 
@@ -281,7 +284,7 @@ class CurveRouter:
             self._listener.receive(connection, frames)
 
     def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
-        """The frame may be read so late that its descriptor is closed, or belongs to a newer connection."""
+        """Register a connection at its first frame. By now its descriptor may be closed or reused."""
         self._track()
         connection = CurveConnection(self, routing_id, frame)
         self._connections[connection.user_id] = connection

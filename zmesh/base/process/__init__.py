@@ -6,7 +6,7 @@ exit at any time, and may run on Linux or macOS. This package handles these case
     loop.py                ``zmesh.run``, the check that a call is on the loop's thread, waits that survive cancellation
     tasks.py               ``Tasks``: starts all background tasks, reports their failures, and restarts them
     timers.py              ``Timers``: the one timer of a node, shared by all its periodic checks and deadlines
-    threads.py             blocking work beside the loop, also while the interpreter exits
+    threads.py             runs blocking work in threads, even while the interpreter exits
     forks.py               detaches a forked child from its parent's sockets, locks and signal handlers
     startup_watchdog.py    ends a program whose start is still blocked some seconds after SIGTERM
     memory.py              garbage collection thresholds, and returning freed memory to the system

@@ -29,11 +29,12 @@ from zmesh.registry.protocol.monitoring import Watch, local_timings, machine_key
 from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
-WINDOW: Final = 20  # heartbeats over which losses are counted
+WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 MIN_WINDOW: Final = 10  # with fewer heartbeats, losses are not measured
-RECENT: Final = 8  # heartbeats; if two of them are lost, the detector waits longer
+RECENT: Final = 8  # If two of this many latest heartbeats were lost, the detector waits longer.
 LOSSY_SHARE: Final = 0.5  # at or above this share of lost heartbeats, the neighbour is accused as lossy
-NONE_YET: Final = -3  # no heartbeat follows this number: those that ask for an answer have -1
+# This number means that no heartbeat was counted yet. Its successor is no valid number either, since polls use -1.
+NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
@@ -76,45 +77,46 @@ class Neighbour:
         self.kind: NodeKind | None = None
         self.watch = Watch.UNDECIDED
         self.timings = timings
-        self.counts_losses = True  # it sends this node each of its numbered heartbeats
-        self.monitored_until = FOREVER  # its silence counts until it has been heard at this time or later
-        self.poll_at = now  # the earliest time for the next poll; ``FOREVER`` if it is not polled
-        self.used_until = -FOREVER  # more traffic on the data plane before this time means that it is in use
-        self.has_answered = False  # a message of it has arrived, so the connections are up
-        self.asked_by: tuple[str, ...] = ()  # leaders that wait to hear whether it answers
-        self.alerted_at = -FOREVER  # when another observer last reported it as silent
+        self.counts_losses = True  # The neighbour sends this node every numbered heartbeat, so a gap is a loss.
+        self.monitored_until = FOREVER  # The neighbour is monitored until it is heard at or after this time.
+        self.poll_at = now  # the earliest time for the next poll, or ``FOREVER`` for no polls
+        self.used_until = -FOREVER  # More data-plane traffic before this time marks the neighbour as in use.
+        self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
+        self.asked_by: tuple[str, ...] = ()  # the leaders that wait to hear whether the neighbour answers
+        self.alerted_at = -FOREVER  # when another observer last reported the neighbour as silent
         self.heard_at = now
-        self.older_heard_at = -FOREVER  # when a process of its name with a lower incarnation last spoke
-        self.is_suspect = False  # silent for ``suspect_after_s``, and asked for an answer
-        self.is_reported = False  # the suspicion was reported to the process
+        self.older_heard_at = -FOREVER  # when a process with the same name and a lower incarnation was last heard
+        self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
+        self.is_reported = False  # A SUSPECTED event has been emitted.
         self.is_accused = False
-        self.has_left = False  # it has announced that it leaves: messages that arrive now were sent before that
-        self.is_disconnected = False  # a connection with it has closed, and no message has arrived since
-        self.has_hung_up = False  # while ``is_disconnected``: the neighbour had opened that connection
-        self.ask_at = FOREVER  # when to probe its port again
+        self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
+        self.is_disconnected = False  # A connection has closed, and no message has arrived since.
+        self.has_hung_up = False  # The closed connection was incoming. This is valid only while ``is_disconnected``.
+        self.ask_at = FOREVER  # when to probe the neighbour's port again
         self.is_lossy = False
-        self.rulings = -1  # the digest in its heartbeats if that needs no action; else no valid digest
+        # A heartbeat with this digest of rulings needs no action. The value -1 matches no digest.
+        self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether what comes under its name may be from a successor whose clock was set back."""
+        """Whether messages under this name may come from a newer process whose clock was set back."""
         return self.older_heard_at >= self.heard_at
 
     @property
     def is_doubted(self) -> bool:
-        """Whether there is a sign that it has failed."""
+        """Whether there is a sign that the neighbour has failed."""
         return self.is_suspect or self.is_accused or self.is_disconnected
 
     @property
     def is_monitored(self) -> bool:
-        """Whether its silence counts."""
+        """Whether silence from the neighbour currently counts as a sign of failure."""
         return self.heard_at < self.monitored_until or self.is_doubted
 
     @property
     def has_ended(self) -> bool:
-        """Whether its process is known to have ended."""
+        """Whether the neighbour's process is known to have ended."""
         return self.has_left or self.probe is ProbeOutcome.REFUSED
 
     @property
@@ -128,17 +130,17 @@ class Neighbour:
 
     @property
     def is_connected(self) -> bool:
-        """Whether this node keeps a connection to it."""
+        """Whether this node keeps a connection to the neighbour."""
         return self.watch not in (Watch.NONE, Watch.UNDECIDED)
 
     @property
     def poll_after_s(self) -> float:
-        """The silence after which it is polled: later than a heartbeat is due, and in time to answer."""
+        """How much silence triggers a poll: more than a heartbeat interval, but less than ``suspect_after_s``."""
         return (self.timings.interval_s + self.timings.suspect_after_s) / 2
 
     @property
     def next_poll_at(self) -> float:
-        """When to poll it, if it is monitored. Until its first message, ``heard_at`` is only when it was listed."""
+        """When to poll a monitored neighbour. Before its first message, ``heard_at`` is just the time it was added."""
         if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
         return max(self.poll_at, self.heard_at + self.poll_after_s)
@@ -149,7 +151,7 @@ class Neighbour:
         self.lost: tuple[int, ...] = ()  # numbers of the latest lost heartbeats
 
     def count(self, number: int) -> None:
-        """Count a numbered heartbeat. If it follows the last one, the caller may set ``number`` instead."""
+        """Count a numbered heartbeat. If no number was skipped, the caller may just set ``number`` instead."""
         missed = number - self.number - 1
         if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
             self.first = number
@@ -164,17 +166,17 @@ class Neighbour:
 
     @property
     def seen(self) -> int:
-        """How many of its latest heartbeats are counted, including lost ones."""
+        """The number of heartbeats in the loss window, including lost heartbeats."""
         return min(self.number - self.first + 1, WINDOW) if self.number != NONE_YET else 0
 
     @property
     def lost_share(self) -> float:
-        """The share of its latest heartbeats that were lost."""
+        """The fraction of the heartbeats in the loss window that were lost."""
         return self._lost_of(WINDOW) / self.seen if self.lost and self.seen >= MIN_WINDOW else 0.0
 
     @property
     def has_gaps(self) -> bool:
-        """Whether some of its last few heartbeats were lost."""
+        """Whether at least two of the last ``RECENT`` heartbeats were lost."""
         return self._lost_of(RECENT) >= 2
 
     @property
@@ -185,7 +187,7 @@ class Neighbour:
 
 SOUND_SHARE: Final = 0.25  # at or below this share of lost heartbeats, the accusation of being lossy is withdrawn
 MAX_LOCAL_HEALTH: Final = 4
-# with fewer neighbours, a silent majority does not mean that this node's own network is down
+# With fewer neighbours than this, a silent majority does not imply that this node's own network is down.
 MIN_FOR_MAJORITY: Final = 4
 
 
@@ -193,15 +195,17 @@ class FailureDetector:
     """Watches all neighbours, and accuses those that fail.
 
     A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*: it is asked for an answer, and its port is
-    probed. The probe decides when it is accused: at once if the port refuses, after ``frozen_after_s`` if it accepts,
-    and else after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is withdrawn if the
-    neighbour is heard again.
+    probed. The probe decides when the suspect is accused: at once if the port refuses, after ``frozen_after_s`` if it
+    accepts, and otherwise after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is
+    withdrawn if the neighbour is heard again.
 
     A process sends no heartbeats while user code holds the GIL. A node that serves functions therefore announces a
-    *busy limit*. It stays a suspect for that long if its port accepts, and observers refute accusations against it.
+    *busy limit*. If its port accepts connections, the node remains a mere suspect for that long, and observers refute
+    accusations against it.
 
     When a neighbour's heartbeats are overdue, this node polls the neighbours that send none, since they may have failed
-    with it. When it suspects one, it alerts the other observers. So all notice a failure at nearly the same time.
+    too. When this node suspects a neighbour, it alerts the other observers, so that all of them notice a failure at
+    nearly the same time.
     """
 
     def __init__(self, state: MembershipState, proposals: Proposals) -> None:
@@ -210,8 +214,8 @@ class FailureDetector:
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
         self.local_timings = local_timings(state.settings, state.view)
-        self.contacts: tuple[Contact, ...] = ()  # of the neighbours that get every heartbeat
-        self.all_contacts: tuple[Contact, ...] = ()  # with those that get the slow ones
+        self.contacts: tuple[Contact, ...] = ()  # the neighbours that get every heartbeat
+        self.all_contacts: tuple[Contact, ...] = ()  # ``contacts``, plus the neighbours that get slow heartbeats
         self.lacks_records = False  # ``plan`` must be called when records arrive
         # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
         self.local_health = 0
@@ -255,7 +259,7 @@ class FailureDetector:
         self.plan()
 
     def plan(self) -> None:
-        """Decide how each neighbour is observed, by the records that have arrived."""
+        """Decide how each neighbour is observed, based on the records that have arrived."""
         state = self.state
         is_sparse = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
@@ -290,7 +294,7 @@ class FailureDetector:
         needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
         has_heartbeats = watch in HEARTBEATS
         if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
-            neighbour.heard_at = now  # it had no reason to send anything lately
+            neighbour.heard_at = now  # The neighbour had no reason to send anything lately.
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
         else:
@@ -303,7 +307,7 @@ class FailureDetector:
         neighbour.timings = timings
 
     def ignore_silence(self, late_s: float) -> None:
-        """Do not count a time as silence in which this process itself did not run."""
+        """Discount ``late_s`` of every neighbour's silence, because this process itself was not running."""
         now = self.state.now
         for neighbour in self._neighbours.values():
             is_long = late_s >= self.timings.suspect_after_s
@@ -325,7 +329,7 @@ class FailureDetector:
         self._vouch_for(neighbour)
 
     def _vouch_for(self, neighbour: Neighbour) -> None:
-        """Tell the leaders that have asked about the neighbour, or have this node's accusation, that it is alive."""
+        """Tell the leaders that the neighbour is alive: answer their questions, and withdraw this node's accusation."""
         if neighbour.asked_by:
             alive = neighbour.alive
             refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
@@ -339,8 +343,8 @@ class FailureDetector:
     def heard_on_data_plane(self, node_id: str) -> None:
         """Record data-plane traffic from the neighbour, which may have been read long after it was sent.
 
-        So after a connection has closed, it counts only if a probe shows that the process still runs. Even then the
-        process is asked again, as it may have been about to end.
+        After a connection has closed, such traffic therefore counts only if a probe shows that the process still runs.
+        Even then the process is asked again, as it may have been about to end.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -353,8 +357,9 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
-        # Two nodes that use each other need a path of their own, which other observers know nothing about. Rare
-        # traffic, such as an idle worker's renewal of its lease, does not count: the polls would cost more than it.
+        # Two nodes that exchange data depend on the path between them, which other observers cannot check. Rare
+        # traffic, such as an idle worker's lease renewal, does not count, because the polls would cost more than the
+        # traffic.
         was_used = neighbour.used_until > self.state.now
         neighbour.used_until = self.state.now + self.timings.accuse_after_s
         if was_used:
@@ -368,9 +373,10 @@ class FailureDetector:
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
 
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
-        """React to a closed connection with the neighbour: ask it at once."""
+        """Poll and probe a neighbour immediately, because a connection with it has closed."""
         neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):  # else it was closed as idle
+        # A connection to any other neighbour was closed only because it was idle.
+        if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
             self._ask_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
 
@@ -408,7 +414,7 @@ class FailureDetector:
             self.ask(neighbour)  # only a new probe may refute, because the machine may have failed since the last one
         if neighbour.watch is Watch.FAST or neighbour.is_suspect:
             self.shorten_timeout(neighbour.alive.node_id)
-        else:  # its silence has meant nothing so far
+        else:  # The neighbour was not expected to send regularly, so its silence proves nothing.
             self._ask_until_heard(neighbour)
         if (may_be_busy or neighbour.watch is not Watch.FAST) and leader not in neighbour.asked_by:
             neighbour.asked_by += (leader,)
@@ -466,7 +472,7 @@ class FailureDetector:
         state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
 
     def _check_others(self, overdue: Neighbour) -> None:
-        """Poll the neighbours that may have failed together with this one: their own observers may have, too."""
+        """Poll the neighbours that may have failed along with ``overdue``, since their observers may be down too."""
         machine = machine_key(overdue.alive)
         is_remote = machine != machine_key(self.state.own)
         for neighbour in self:
@@ -516,11 +522,11 @@ class FailureDetector:
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
     def postpone(self) -> None:
-        """Move the deadline, which may be that of a neighbour who was heard since."""
+        """Recompute the deadline, which may belong to a neighbour that has been heard in the meantime."""
         self.due = self._quiet_due() or self.due
 
     def _quiet_due(self) -> float | None:
-        """The next deadline in the usual case that no neighbour is silent or suspected; else None."""
+        """Return the next deadline if no neighbour is silent or suspected, which is the usual case, or else None."""
         due = FOREVER
         for each in self._neighbours.values():
             if each.is_doubted:
@@ -553,7 +559,8 @@ class FailureDetector:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
             return max(neighbour.heard_at + frozen_after_s * factor, self._busy_until(neighbour))
         if neighbour.has_gaps:
-            factor *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
+            # The heartbeats are probably being lost in transit. If that continues, the neighbour is accused as lossy.
+            factor *= 2.0
         return neighbour.heard_at + neighbour.timings.accuse_after_s * factor
 
     def _check(self, neighbour: Neighbour, factor: float) -> None:
@@ -584,7 +591,7 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Make this node's clients poll a suspect, and the other servers too, unless one has just alerted them."""
+        """Make this node's clients poll a suspect, and the other servers too, unless they were just alerted."""
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
             return
@@ -619,13 +626,13 @@ class FailureDetector:
             self._proposals.accuse(neighbour.alive, reason)
 
     def _refuted(self, neighbour: Neighbour) -> None:
-        """Reset a neighbour that has stated a new life, which voids all accusations."""
+        """Reset a neighbour that has announced a new ``life`` number, which voids all accusations against it."""
         if neighbour.is_accused and not neighbour.is_lossy:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
         self._clear(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
-        if neighbour.is_connected:  # the statement may be older than its silence
+        if neighbour.is_connected:  # The announcement may have been sent before the neighbour fell silent.
             neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
         neighbour.asked_by = ()
         neighbour.reset_loss_count()

@@ -16,8 +16,8 @@ from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import Alive, relays_of
 from zmesh.registry.protocol.view import NodeKind, View, ring_positions
 
-# In a wide view all neighbours stay observers, because a removal needs three. Eight that send every third interval cost
-# as much as the two on a machine's ring in a small view.
+# In a wide view, all neighbours remain observers, because a removal needs three of them. Eight local neighbours that
+# send a heartbeat every third interval cost about as much as the two ring neighbours in a small view.
 WIDE_LOCAL_INTERVALS: Final = 3
 
 
@@ -25,10 +25,10 @@ class Watch(enum.Enum):
     """How a node observes one of its neighbours."""
 
     FAST = enum.auto()  # heartbeats in each interval
-    SLOW = enum.auto()  # heartbeats by ``local_timings``: it runs on the same machine
+    SLOW = enum.auto()  # heartbeats at ``local_timings``, for a neighbour on the same machine
     CONNECTED = enum.auto()  # no heartbeats, but an open connection, whose end is noticed
-    NONE = enum.auto()  # not even a connection, unless one of the two uses the other
-    UNDECIDED = enum.auto()  # its record has not arrived; it is polled if that takes long
+    NONE = enum.auto()  # no connection, unless the two nodes have other traffic
+    UNDECIDED = enum.auto()  # The neighbour's record has not arrived. The neighbour is polled if that takes long.
 
 
 def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
@@ -60,7 +60,7 @@ def plan_watches(view: View, own: Alive, own_kind: NodeKind, kinds: Mapping[str,
 
 
 def machine_key(alive: Alive) -> str:
-    """Equal for the nodes of one machine. A node that names no machine is alone on its own."""
+    """Return a key that all nodes of a machine share. A node that names no machine gets a unique key."""
     return alive.contact.machine or f"/{alive.node_id}"
 
 
@@ -86,7 +86,7 @@ class _Machines:
         self._delegates = sorted((ring[0] for ring in self._rings.values()), key=ring_positions)
 
     def watch_between(self, first: Alive, second: Alive) -> Watch:
-        """The same for both orders of the arguments."""
+        """Return how two nodes observe each other. The order of the arguments does not matter."""
         if first.node_id in self._clients:
             watch = self._watch_of_client(first, second)
         elif second.node_id in self._clients:
