@@ -146,7 +146,7 @@ class GroupRequests:
         self.check_open()
         self._thread.check()
         request = GroupRequest(data, deadline, self._loop.create_future())
-        request.is_call = True
+        request.is_probe = False
         request.is_large |= has_large_result
         if self._probe is not None:
             # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
@@ -240,7 +240,7 @@ class GroupRequests:
         missing = self._missed_by_all(members, request.missed)
         if missing:
             request.future.set_exception(_majority_lost(missing, is_sent))
-        elif request.is_call:
+        elif not request.is_probe:
             error = self._absent(is_sent)
             if error is not None:
                 request.future.set_exception(error)
@@ -527,8 +527,8 @@ class GroupRequest:
         "failures",
         "future",
         "index",
-        "is_call",
         "is_large",
+        "is_probe",
         "missed",
         "sent",
         "ticket",
@@ -547,7 +547,7 @@ class GroupRequest:
         self.failures: dict[str, str] = {}
         self.alone_since = NEVER
         self.failing_since = NEVER
-        self.is_call = False  # else it checks whether the store is there
+        self.is_probe = True  # A probe only checks whether the store is available. ``submit`` clears this.
 
     def record_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
         """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
