@@ -268,16 +268,18 @@ def loop():
         thread.join()
 
 
-def test_clients_match_the_model_across_repeated_restarts(tmp_path, skip_time, loop):
+@pytest.mark.sweep
+@pytest.mark.parametrize(("restarts", "seed"), [(2, 0), (4, 1)])
+def test_clients_match_the_model_across_repeated_restarts(tmp_path, skip_time, loop, restarts, seed):
     timings = zmesh.Timings(least_wait_s=PATIENCE_S)
     settings = config_of(tmp_path, request_timeout_s=2 * UPTIME_S, timings=timings)
-    with Steps(seed=0) as steps, ExitStack() as processes, ThreadPoolExecutor(16) as threads, ExitStack() as stack:
+    with Steps(seed) as steps, ExitStack() as processes, ThreadPoolExecutor(16) as threads, ExitStack() as stack:
         node = RestartingNode(tmp_path, processes)
         node.start()
         meshes = {"blocking": zmesh.connect(settings), "async": Awaiting(zmesh.AsyncClient(settings), loop)}
         clients = [ClientModel(name, stack.enter_context(mesh), node, threads, stack) for name, mesh in meshes.items()]
         use_every_feature(steps, clients)
-        for _ in range(4):
+        for _ in range(restarts):
             skip_time(UPTIME_S)
             restart(steps, node, clients, threads)
             use_every_feature(steps, clients)

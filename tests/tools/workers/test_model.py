@@ -13,10 +13,10 @@ from tests.tools.workers.applications import events, is_running, notes, supervis
 
 APP = """
 @zmesh.function
-async def held(name: str) -> str:
+async def held(context: zmesh.Context, name: str) -> bool:
     note(name)
     await until(name)
-    return name
+    return (await context.network.drain(0, node_id="desk")).work > 0
 
 @zmesh.function(durable=True)
 async def version() -> int:
@@ -90,7 +90,7 @@ class SupervisorModel:
     def deploy(self):
         """Half of the deploys first fail twice, with code that cannot be imported. The old workers then stay."""
         old = self.workers()
-        for _ in range(self.steps.choose("failures while drained" if self.is_drained else "failures", [0, 2])):
+        for _ in range(self.steps.choose("failures", [0, 2])):
             seen = self.publish_code("raise OSError('broken')")
             self.node.expect(lambda event: event.get("kind") == "worker_restart_failed", seen)
             assert self.workers() == old
@@ -111,32 +111,32 @@ class SupervisorModel:
         return seen
 
     def drain(self):
-        """The drain is not complete before a running call has returned."""
+        """Drain during a call, which then asks the supervisor whether it is still waiting for a worker."""
         name = f"call-{len(notes(self.home))}"
         with ThreadPoolExecutor(1) as thread:
             call = thread.submit(self.mesh.remote("held"), name)
             try:
                 soon(lambda: name in notes(self.home), "the call does not start")
-                seen = len(self.node.events)
-                self.node.write("drain")
+                self.node.type("maintenance on")
                 self.is_drained = True
                 self.check()
-                assert not any(event.get("drained") for event in self.node.events[seen:])
             finally:
                 (self.home / name).touch()
-            assert call.result() == name
-        self.node.expect(lambda event: "drained" in event, seen)
+            assert call.result(), "the drain does not wait for the call"
+        self.command("drain")
 
-    def undrain(self):
+    def undrain_during_a_restart(self):
         # The workers that have started since the drain must also report that they have no work.
         self.command("drain")
-        if self.steps.choose("while a worker restarts", [False, True]):
-            self.kill()
+        self.kill()
+        self.undrain()
+
+    def undrain(self):
         self.command("drain", "--end")
         self.is_drained = False
 
 
-@pytest.mark.parametrize(("count", "restart", "seed"), [(1, "SIGHUP", 0), *slow((2, "SIGHUP", 1), (1, "reload", 2))])
+@pytest.mark.parametrize(("count", "restart", "seed"), [(1, "SIGHUP", 0), *slow((2, "SIGHUP", 1), (2, "reload", 2))])
 def test_workers_match_the_model_after_each_kill_deploy_and_drain(tmp_path, count, restart, seed):
     reloads = restart == "reload"
     write_app(tmp_path, APP)
@@ -148,11 +148,13 @@ def test_workers_match_the_model_after_each_kill_deploy_and_drain(tmp_path, coun
         node.event("banner")
         model = SupervisorModel(steps, tmp_path, node, mesh, count, reloads)
         model.check()
-        for switch in [model.drain, model.undrain] * 2:
-            for phase in [switch], [model.kill, model.deploy]:
-                for event in steps.shuffled(*phase):
-                    event()
-                    model.check()
+        # The first two drains reach the same processes. Each kind of restart then happens in both states.
+        restarts = [model.kill, model.deploy]
+        phases = [[model.drain], [model.undrain], [model.drain], restarts, [model.undrain_during_a_restart], restarts]
+        for phase in phases:
+            for event in steps.shuffled(*phase):
+                event()
+                model.check()
         node.signal(signal.SIGTERM)
         assert node.wait()[0] == 0
         assert model.workers() == {}
