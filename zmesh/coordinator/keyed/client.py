@@ -321,6 +321,8 @@ class KeyedAgents:
         if self._store.absence:
             return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
         if (node := self.node_of(key)) is None:
+            if self._table.outdated_hosts:
+                return RequestTimeout(f"{agent} did not answer {within}: {self._table.explain_outdated_hosts()}")
             return RequestTimeout(
                 f"no node that hosts the keyed agents {self.name!r} took ownership of the key {key!r} {within}"
             )

@@ -165,6 +165,11 @@ class KeyedHost:
             self._is_announcing = True
             self._spawn(partial(self._announce, term, adaptive_lease), ())
         self._follow_plan(term, own_host)
+        for host in table.outdated_hosts.values():
+            has_slots = any(slot.owner and slot.lease == host.lease for slot in table.slots)
+            if has_slots and not self.is_draining and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._spawn(partial(self._evict, host), ())
         if not self._is_first:  # hosts may have died before this node became responsible for removing them
             self.nodes_changed()
 
@@ -263,6 +268,13 @@ class KeyedHost:
                 if host not in living and host.lease not in self._revoking:
                     self._revoking.add(host.lease)
                     self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
+
+    async def _evict(self, host: RegisteredHost) -> None:
+        """Free the slots that a host of an earlier version has claimed, and will never serve."""
+        with suppress(NetworkError):
+            await self._store.revoke(host.lease, ANSWER_S)
+        await asyncio.sleep(RETRY_S)
+        self._revoking.discard(host.lease)
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""

@@ -7,11 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NoReturn
 
-from zmesh.coordinator.keyed.table import SlotTable
+import msgspec
+
+from zmesh.coordinator.keyed.table import VERSION_BARRIER, VERSION_BARRIER_KEY, SlotTable
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, NetworkError
 from zmesh.security.crypto.sealing import MAGIC, is_sealed
 from zmesh.state.api.strong_keys import Fence
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.large_values import ABANDONED_AFTER_S, ChunkWriter, collect_chunks
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, Txn, TxnDone
@@ -44,6 +47,9 @@ class KeyedStates:
     async def writer_for(self, write: Put | Delete) -> AsyncIterator[ChunkWriter]:
         """Provide the writer for one write, and then delete the chunks that it has replaced."""
         is_large = isinstance(write, Put) and self._is_large(write)
+        if is_large and not self._table.has_barrier:
+            barrier = Put(self._table.prefix + VERSION_BARRIER_KEY, msgspec.msgpack.encode(VERSION_BARRIER))
+            await self._store.transact(Txn((), (barrier,)), TIMEOUT_S)
         try:
             async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
                 yield writer

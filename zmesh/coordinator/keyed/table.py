@@ -39,6 +39,13 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     reads_chunks: bool = False  # the node can read a state that is stored in chunks
 
 
+# A host before version 0.6 would take the reference to a large state for the state. Before any host uses a free slot,
+# it waits for the longest validity in the table, so this permanent entry makes such a host wait forever. Callers of all
+# versions ignore the entry.
+VERSION_BARRIER: Final = HostEntry("~large-states 0", -1, is_draining=True, validity_s=1e9)
+VERSION_BARRIER_KEY: Final = "node/~large-states"
+
+
 class RegisteredHost(msgspec.Struct, frozen=True):
     """A ``HostEntry`` with its lease and revision in the Raft store."""
 
@@ -100,6 +107,8 @@ class SlotTable:
         self.is_gone = is_gone
         self._store = store
         self.hosts: dict[str, RegisteredHost] = {}  # by key
+        self.has_barrier = False  # see ``VERSION_BARRIER``
+        self.outdated_hosts: dict[str, RegisteredHost] = {}  # those that the barrier excludes from ``hosts``
         self.slots = [Slot() for _ in range(SLOTS)]
         self.min_validity_s = 0.0  # the largest ``min_validity_s`` that any host has registered
         self.changed = asyncio.Event()  # replaced after each change
@@ -111,6 +120,8 @@ class SlotTable:
             try:
                 items, revision = await self._store.items(self.prefix, ANSWER_S)
                 self.hosts.clear()
+                self.outdated_hosts.clear()
+                self.has_barrier = False
                 for slot in self.slots:
                     slot.owner = 0
                 self._apply(items, on_change)
@@ -133,21 +144,35 @@ class SlotTable:
     def _apply(self, items: Iterable[KeyValue], on_change: Callable[[], None]) -> None:
         for item in items:
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
-            if kind == "node" and item.version:
+            if item.key == self.prefix + VERSION_BARRIER_KEY:
+                self.has_barrier = item.version > 0
+            elif kind == "node" and item.version:
                 entry = msgspec.msgpack.decode(item.value, type=HostEntry)
                 self.hosts[item.key] = RegisteredHost(entry, item.lease, item.create_revision)
                 self.min_validity_s = max(self.min_validity_s, entry.min_validity_s or entry.validity_s)
             elif kind == "node":
                 self.hosts.pop(item.key, None)
+                self.outdated_hosts.pop(item.key, None)
             elif kind == "slot":
                 slot = self.slots[int(name)]
                 slot.owner = int(item.value or b"0")
                 slot.revision = item.mod_revision
                 slot.lease = item.lease
                 slot.was_free = item.version == 1
+        if self.has_barrier:
+            self._exclude_outdated_hosts()
         self.mark_gone()
         on_change()
         self.notify()
+
+    def _exclude_outdated_hosts(self) -> None:
+        for key in [key for key, host in self.hosts.items() if not host.entry.reads_chunks]:
+            self.outdated_hosts[key] = self.hosts.pop(key)
+            logger.warning("%s", self.explain_outdated_hosts())
+
+    def explain_outdated_hosts(self) -> str:
+        nodes = ", ".join(host.entry.process.partition(" ")[0] for host in self.outdated_hosts.values())
+        return f"{self.name!r} has stored states above 512 KiB, so its hosts need zmesh 0.6 or later: upgrade {nodes}"
 
     def mark_gone(self) -> None:
         """Send no requests to nodes that count as dead. The requests wait until another node has the slots."""
