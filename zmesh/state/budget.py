@@ -31,6 +31,7 @@ WARNING_RATIO: Final = 0.8
 CHECK_INTERVAL_S: Final = 2.0  # while a warning lasts
 MAX_AGE_S: Final = 15.0  # of a measurement; each renewal of a session in the Raft store brings one sooner
 UNMEASURED_DIVISOR: Final = 32  # a node admits at most this fraction of the budget between two measurements
+ETCD_FLUSH_S: Final = 0.15  # etcd's size includes a write only after its next flush, which is due every 0.1 s
 SMALL_VALUE_BYTES: Final = KIB  # up to which an existing value, such as a counter, may grow in a full store
 SMALL_STORE_BYTES: Final = 16 * MIB  # is not worth a warning about ``durable_limit_bytes``
 RAFT_REMEDY: Final = "finish or cancel jobs, delete strong keys or actors, or raise store_limit_bytes on all nodes"
@@ -227,6 +228,8 @@ class StoreBudget:
             return
         size += KEY_BYTES
         is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR
+        if is_outdated and self._is_etcd:
+            await asyncio.sleep(min(ETCD_FLUSH_S, timeout_s / 4))
         if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
             await self.measure(timeout_s)
         if self._exceeds(size):

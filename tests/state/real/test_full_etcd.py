@@ -76,25 +76,24 @@ def test_etcd_refuses_new_jobs_before_it_is_full_and_then_makes_running_jobs_wai
 
 
 def test_overwrites_stop_before_their_history_fills_etcd(tmp_path):
-    async def overwrite_forever(etcd, key):
+    async def overwrite_forever(key):
         while True:
-            await key.put(bytes(50_000))
-            await administer(etcd, "maintenance/hash", {})
+            await key.put(bytes(100_000))
 
     async def main(etcd):
         async with zmesh.AgentNetwork(config(tmp_path / "home", "desk", strong=etcd.address)) as node:
             await node.serve(Note)
             resize = node.remote(Note.resize, key="note")
-            await resize(60_000)
+            await resize(500_000)
             key = node.state.strong("key")
-            for write in overwrite_forever(etcd, key), resize(59_000):
+            for write in overwrite_forever(key), resize(400_000):
                 with pytest.raises(zmesh.MinorityPartition, match=r"the etcd store uses .* etcdctl compact"):
                     await write
             async with node.coordinator.lock("door"):
                 assert await key.delete()
             await make_room(etcd)
-            await resize(59_000)
+            await resize(400_000)
 
     need_etcd()
-    with Etcd(tmp_path / "etcd", 1, "--quota-backend-bytes=8000000") as etcd:
+    with Etcd(tmp_path / "etcd", 1, "--quota-backend-bytes=16000000") as etcd:
         run(main(etcd))

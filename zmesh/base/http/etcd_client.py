@@ -793,8 +793,9 @@ class WatchLine(_Response):
 
 
 class StatusResponse(_Response, rename="camel"):
-    """A member's size without the free pages of its file, and its alarms."""
+    """A member's size with and without the free pages of its file, and its alarms."""
 
+    db_size: int = 0
     db_size_in_use: int = 0
     errors: tuple[str, ...] = ()
 

@@ -83,6 +83,9 @@ MEASURE_S: Final = 1.0  # between two measurements of etcd's size while this nod
 QUOTA_S: Final = 60.0  # between two readings of etcd's quota, which only its 150 KB of metrics reveal
 QUOTA_METRIC: Final = re.compile(rb"^etcd_server_quota_backend_bytes (\d+(?:\.\d+)?(?:e\+\d+)?)$", re.MULTILINE)
 USABLE_QUOTA: Final = 0.9  # the rest is for running jobs, cancellations and locks
+# The quota applies to etcd's whole file, in which large values leave gaps: 15% with values of 100 KB. Free pages beyond
+# this ratio come from a compaction, and etcd reuses them.
+MAX_FRAGMENTATION: Final = 1.25
 GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
 
 
@@ -208,7 +211,7 @@ class EtcdStore(StrongStore):
             self._read_quota_at = self.clock() + QUOTA_S
         limits = self.budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
         limit_bytes = min(filter(None, limits), default=0)
-        used_bytes = status.db_size_in_use
+        used_bytes = min(status.db_size, int(MAX_FRAGMENTATION * status.db_size_in_use))
         # Until its alarm is disarmed, etcd is full whatever its size.
         if any("NOSPACE" in error for error in status.errors):
             limit_bytes = limit_bytes or used_bytes
