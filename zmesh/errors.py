@@ -148,7 +148,7 @@ class MessageTooLarge(UsageError):
 
 
 class JournalError(UsageError):
-    """The journal of durable messages cannot be opened, read or written. Nothing was stored."""
+    """The journal of durable messages cannot be used, or a large stored state is damaged. Nothing was stored."""
 
 
 class PeerError(NetworkError):

@@ -26,7 +26,8 @@ from zmesh.state.protocol.kv_store import (
     SessionCommand,
     Txn,
 )
-from zmesh.state.protocol.raft.messages import Configuration, SnapshotPoint
+from zmesh.state.protocol.raft.log import Log
+from zmesh.state.protocol.raft.messages import Configuration, EntryKind, SnapshotPoint, StorePiece
 from zmesh.state.strong.disk import ReplicaFile
 from zmesh.state.value_references import SnapshotPacker, ValueIndex, ValueReference
 from zmesh.testing import inspect_node
@@ -205,3 +206,44 @@ async def test_a_backup_has_the_large_values_that_were_not_deleted(tmp_path, is_
         assert (LARGE[:100] in path.read_bytes()) != is_encrypted
         node = await mesh.node("a")
         assert await node.state.strong_items() == {"early": LARGE, "late": 2 * LARGE}
+
+
+@in_loop
+async def test_a_spill_moves_the_values_and_only_the_applied_entries_to_the_disk(tmp_path):
+    log = Log(5, 1)
+    payloads = [LARGE, b"small", LARGE + b"applied", LARGE + b"pending"]
+    log.append(1, EntryKind.COMMAND, payloads)
+    async with opened(tmp_path / "file") as file:
+        apply(file.contents.store, Put("key", LARGE))
+        await file.contents.spill(log, 8)
+        entries = [log.payload(index) for index in range(6, 10)]
+        assert [isinstance(entry, ValueReference) for entry in entries] == [True, False, True, False]
+        assert list(map(bytes, entries)) == payloads
+        assert (on_disk(file), await read(file, "key")) == (["key"], LARGE)
+    assert value_numbers(tmp_path / "file") == [1, 2, 3]
+
+
+@in_loop
+async def test_a_snapshot_of_the_leader_replaces_the_store_and_an_unfinished_snapshot(tmp_path):
+    leader = KeyValueStore()
+    async with opened(tmp_path / "file") as file:
+        apply(file.contents.store, Put("own", LARGE))
+        apply(leader, *(Put(key, bytes(512 * 1024)) for key in "abcd"))
+        file.contents.receive(StorePiece(0, point_of(leader), 0, encode_piece(next(leader.freeze().pieces()))))
+        apply(leader, Delete("a"))
+        for piece in leader.freeze().pieces():
+            file.contents.receive(StorePiece(0, point_of(leader), piece.number, encode_piece(piece)))
+            await save(file)
+        assert on_disk(file) == ["own"]
+        file.contents.restore()
+        assert on_disk(file) == ["b", "c", "d"]
+
+
+@in_loop
+async def test_a_damaged_piece_is_reported_by_its_number(tmp_path):
+    async with opened(tmp_path / "file") as file:
+        apply(file.contents.store, *(Put(str(key), bytes(512 * 1024)) for key in range(10)))
+        await save(file)
+    sql(tmp_path / "file", "DELETE FROM pieces WHERE row = (1 << 24) + 9")
+    async with opened(tmp_path / "file") as file:
+        assert "chunk 9 of the Raft snapshot" in file.damage

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import logging
 import os
+import re
 
 import pytest
 from playwright.sync_api import expect
@@ -106,6 +107,8 @@ def test_a_job_is_started_found_by_its_link_answered_and_shows_its_steps_and_its
     expect(page.locator("#job-list")).to_contain_text(SCRIPT)
     expect(page.get_by_label("List the 1 failed jobs of report")).to_be_visible()
     assert page.locator("main img").count() == 0
+    open_view(page, "Leaders")
+    expect(page.locator("#strong-store")).to_contain_text(re.compile(r"It uses 0% of 2,048(\.0)? MiB\."))
 
 
 @pytest.mark.parametrize("page", [fail_a_job], indirect=True)
@@ -113,6 +116,7 @@ def test_a_failure_leads_from_its_function_to_its_traceback_attempts_log_and_chi
     open_view(page, "Functions", "ingest")
     expect(page.locator(".chart h2")).to_have_text(["Rate", "Errors", "Latency", "Queue"])
     expect(page.locator(".chart strong").nth(1)).to_have_text("2")
+    expect(page.get_by_text(re.compile(r"^0% of 512(\.0)? MiB$"))).to_be_visible()
     page.get_by_role("link", name=ODD_ID).click()
     expect(page.locator("#job-traceback")).to_contain_text("raise ValueError(text)")
     expect(page.locator("#job-attempts .error")).to_have_text([f"ValueError: {SCRIPT}"] * 2)
