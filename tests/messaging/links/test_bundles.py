@@ -10,10 +10,10 @@ from tests.messaging.links.test_link import Bench, run
 from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.links.large_payloads import BURST_AFTER, BURST_FRAME_BYTES
+from zmesh.messaging.links.large_payloads import BUNDLED_BYTES, BURST_AFTER, BURST_FRAME_BYTES
 from zmesh.messaging.links.link import MAX_PINNED_BUNDLES
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
+from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
 
 SIZE = 20_000
 
@@ -243,5 +243,47 @@ def test_frames_grow_in_a_burst_unless_their_records_are_small(size: int, frame_
             pair.link.append(route, bytes(size))
         assert len(frames[0][0]) < FRAME_BYTES + 2 * size
         assert 0.8 * frame_bytes < len(frames[1][0]) < frame_bytes + 2 * size
+
+    run(steps)
+
+
+@pytest.mark.parametrize(("size", "is_bundled"), [(BUNDLED_BYTES, True), (BUNDLED_BYTES + 1, False)])
+def test_a_burst_bundles_payloads_up_to_the_size_limit(size: int, is_bundled: bool) -> None:
+    async def steps(bench: Bench) -> None:
+        pair = Pair(bench)
+        await pair.send(BURST_AFTER + 1)
+        number = pair.link.add_to_bundle(Route(pair.link, Kind.MESSAGE, 8, 7, 1, 1, 0), bytes(size))
+        assert bool(number) is is_bundled
+
+    run(steps)
+
+
+def test_the_wait_for_credit_is_subtracted_from_the_ttl_of_a_large_payload() -> None:
+    async def steps(bench: Bench) -> None:
+        pair = Pair(bench)
+        while pair.link.budget > 0:
+            await pair.link.send_large(Route(pair.link, Kind.MESSAGE, 8, 7, 1, 1, 0), bytes(MIB))
+        route = Route(pair.link, Kind.MESSAGE, 9, 7, 1, 1, 1750)
+        waiting = asyncio.create_task(pair.link.send_large(route, bytes(SIZE)))
+        await asyncio.sleep(0)
+        bench.now += 0.5
+        pair.carry()
+        await waiting
+        assert bench.cables[0].sent[-1].record_groups[0].ttl_ms == 1250
+
+    run(steps)
+
+
+def test_small_chunks_ask_for_an_immediate_acknowledgement() -> None:
+    async def steps(bench: Bench) -> None:
+        link = bench.send(b"first")
+        cable = bench.cables[0]
+        cable.is_local = False
+        cable.plug_in()
+        sending = asyncio.create_task(link.send_large(Route(link, Kind.MESSAGE, 8, 7, 1, 1, 0), bytes(MIB)))
+        await asyncio.sleep(0)
+        chunks = [frame for frame in cable.sent if frame.record_groups and frame.record_groups[0].part]
+        assert chunks[0].flags == FLAG_ACK_NOW
+        sending.cancel()
 
     run(steps)

@@ -42,7 +42,7 @@ from zmesh.messaging.mailboxes.handlers import (
     is_streamed,
     joined_items,
 )
-from zmesh.messaging.mailboxes.reader import MailboxReader
+from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
@@ -127,7 +127,7 @@ class Mailbox:
         # Only the backlog changes this queue. The hot path reads the queue's length directly, to save a call.
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
-        self.reader = MailboxReader(
+        self.reader = BacklogReader(
             agent_id,
             self.backlog,
             self._answers,

@@ -28,7 +28,7 @@ logger = logging.getLogger("zmesh.handlers")
 MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the oldest is forgotten.
 
 
-class MailboxReader:
+class BacklogReader:
     """Hands the messages of a backlog to the tasks that iterate over the agent, and tracks the answers they owe."""
 
     def __init__(
