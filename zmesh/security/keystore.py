@@ -122,11 +122,13 @@ logger = logging.getLogger("zmesh")
 
 # This long before its certificate expires, a machine is warned, and may enrol again.
 RENEW_AHEAD_MS = 30 * DAY_MS
-CLIENT_LIFE_MS = 2 * DAY_MS  # commands run for seconds; the rest allows for clocks that are wrong
+# A client's certificate is valid for this long. Commands run for seconds, and the rest allows for clock skew.
+CLIENT_LIFE_MS = 2 * DAY_MS
 # A machine gives its certificates random serial numbers, which are long enough to be unique.
 SERIAL_BYTES = 7
 GUARD = ".lock"
-GUARD_TIMEOUT_S = 10.0  # the guard is held for milliseconds, and only for longer by a process that was suspended
+# The ``GUARD`` lock is normally held for milliseconds, so this timeout means that its holder is suspended.
+GUARD_TIMEOUT_S = 10.0
 # The incarnation advances by this much if the clock was set back. Session numbers start at the incarnation, and no run
 # of a node opens more sessions than this.
 CLOCK_SET_BACK_MS = 1_000_000
@@ -187,7 +189,7 @@ class Keystore:
         return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
-        """Load a separate copy of the rulings. A running node needs its own, to detect changes of the file."""
+        """Load a separate copy of the CA's signed decisions, which a running node needs to detect file changes."""
         authority_public = self._mesh().authority_public
         return Rulings(mesh_id_of(authority_public), authority_public, self._directory / "rulings.msgpack")
 
@@ -205,7 +207,7 @@ class Keystore:
         return mesh_id_of(self._mesh().authority_public)
 
     def ensure(self, now_ms: int) -> bool:
-        """Found the mesh unless it exists. Returns whether it did. Several processes may call this at once."""
+        """Create the mesh if it is missing, and return whether this call did. Concurrent calls are safe."""
         if self.exists():
             return False
         seed = new_signing_seed()
@@ -263,7 +265,8 @@ class Keystore:
             raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
-            records.next_serial = max(records.next_serial, now_ms)  # above all serials that the lost machine has used
+            # Starting at the current time skips all serial numbers that the lost machine has used.
+            records.next_serial = max(records.next_serial, now_ms)
             records.certificates = self._known_certificates() | records.certificates
             if new_strong_store and records.strong_founder == FIRST_MACHINE:
                 records.strong_founder = ""
@@ -286,14 +289,14 @@ class Keystore:
         return found
 
     def administration(self) -> Administration:
-        """The object that makes rulings about members. Raises ``KeystoreError`` as ``authority`` does."""
+        """Return the API for CA decisions, such as revocations. Raises ``KeystoreError`` if this machine is no CA."""
         authority = self.authority()
         # The inventory has its own copy of the rulings, so a ruling that cannot be saved does not stay in the cache.
         inventory = self.inventory()
         return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
     def inventory(self) -> Inventory:
-        """What this machine knows of all machines and invitations."""
+        """Return this machine's records of the mesh's machines and invitations."""
 
         def own() -> dict[str, bytes]:
             nodes = filter(None, map(self._nodes.load, self._issuer(self._mesh()).own_names()))
@@ -302,7 +305,7 @@ class Keystore:
         return Inventory(self._directory, self.open_rulings(), own, is_founding=self.has_authority())
 
     def machines(self, now_ms: int) -> list[Machine]:
-        """All machines that were admitted, as far as this one knows, without warnings about their roles."""
+        """List the admitted machines that this machine knows of. The entries omit warnings about roles."""
         return list(self.inventory().listing(now_ms, warns=False).machines)
 
     def remembered(self) -> tuple[str, ...]:
@@ -325,11 +328,12 @@ class Keystore:
         write_private(self._directory / VOTERS, "".join(f"{name}\n" for name in voters).encode())
 
     def claim(self, node_id: str | None, *, client: bool, now_ms: int) -> IdentityLock:
-        """Become a node of the mesh, with a certificate that is valid at ``now_ms`` (milliseconds since the epoch).
+        """Reserve a node identity for this process, with a certificate that is valid at ``now_ms`` (Unix time).
 
         With ``node_id`` None, the node gets this machine's name, or that name with a number if other processes use it.
-        A client gets a name below that of the node ``node_id`` of this machine, and leaves no file. Raises
-        ``KeystoreError``, for example if the name is taken, or the machine's certificate has expired.
+        A client gets a temporary name such as ``desk/cli-5c0f11aa``, certified by the local node ``node_id``, and
+        stores no keys. Raises ``KeystoreError``, for example if the name is taken, or the machine's certificate has
+        expired.
         """
         mesh = self._mesh()
         if not client:
@@ -352,8 +356,9 @@ class Keystore:
             return claimed
 
     def _store_machine_name(self, issuer: NodeIssuer) -> None:
-        """Store the name once it is certified. Earlier versions derived it from the host name at every start."""
-        with suppress(KeystoreError):  # the disk is full, and the next start tries again
+        """Store the machine's name once it is certified, so that a new host name does not change it."""
+        # If this fails, for example on a full disk, the next start tries again.
+        with suppress(KeystoreError):
             if not is_there(self._directory / MACHINE) and issuer.has_machine_name():
                 write_private(self._directory / MACHINE, f"{issuer.machine}\n".encode())
 
@@ -452,7 +457,7 @@ class Keystore:
         return self._nodes.running()
 
     def _running_at_once(self) -> list[RunningNode]:
-        """``running`` for an event loop: it never waits for another process, and so may list a crashed node too."""
+        """List the running nodes without waiting for a lock, for use on an event loop. May include crashed nodes."""
         self._mesh()
         return self._nodes.running_at_once()
 
@@ -547,7 +552,7 @@ class Keystore:
         return not self.has_authority() and not self._issuer(self._mesh()).is_enrolled(now_ms + RENEW_AHEAD_MS)
 
     def to_enrol(self, node_id: str | None) -> tuple[str, NodeKeys]:
-        """The name and keys to enrol with. The default name is the one that this machine had, or the host's.
+        """Return the name and keys to enrol with. The name defaults to the machine's earlier name, or its host name.
 
         A node that was enrolled before keeps its keys, and with them its name, unless they were revoked.
         """
@@ -601,7 +606,7 @@ class Keystore:
         write_private(self._home / JOINED_LAST, self._name.encode())
 
     def _retire_forgotten_names(self, rulings: Rulings) -> None:
-        """Stop using the nodes of names that this machine has lost, and keep their files.
+        """Delete the keys of local nodes whose machine name the mesh has forgotten. Their data files are kept.
 
         Another machine may have such a name now, and a Raft replica of that name must not run on both.
         """
@@ -899,14 +904,15 @@ class NodeStore:
         remove(self.path(name) / "identity.msgpack")
 
     def try_lock(self, name: str) -> FileLock | None:
-        """Take the lock of a running node. None if another process has it. Call this under the guard."""
+        """Take the lock that marks a node as running, or return None if it is taken. Call this within ``guard()``."""
         directory = self.path(name)
         make_directory(directory)
         lock = FileLock(directory / "lock")
         if not lock.try_acquire():
             return None
         try:
-            remove(directory / ANNOUNCEMENT)  # left by a process that crashed
+            # A process that crashed may have left its announcement behind.
+            remove(directory / ANNOUNCEMENT)
         except KeystoreError:
             lock.release()
             raise
@@ -927,7 +933,7 @@ class NodeStore:
             raise KeystoreError(f"the file {path} is corrupt: remove it") from None
 
     def running(self) -> list[RunningNode]:
-        """The running nodes that were announced. The lock of a node that has crashed is free."""
+        """List the nodes that have announced their addresses and still hold their lock, which a crash releases."""
         with self.guard():
             return self._announced(filter(self._is_locked, self.names()))
 
@@ -978,7 +984,7 @@ def _names_below(machine: str) -> Iterator[str]:
 
 
 class NodeIssuer:
-    """Chooses names for this machine's nodes, and gets their certificates. Use it under the store's guard.
+    """Chooses names for this machine's nodes, and gets their certificates. Use it within ``NodeStore.guard()``.
 
     The authority certifies one name for each machine; the machine that founded the mesh uses its first host name.
     Every further node and every client gets a name below it (``desk/2``, ``desk/cli-5c0f11aa``), which the machine
@@ -1002,12 +1008,12 @@ class NodeIssuer:
         self._rulings = rulings
 
     def delegation_certificate(self, node: StoredNode) -> bytes:
-        """The certificate of the root CA key that gives this node a delegation; empty if there is none."""
+        """Return the certificate by which the root CA has made this node a delegated CA, or empty bytes."""
         ruling = self._rulings.ruling_on(key_names(node.keys.curve_public, node.keys.signing_public))
         return ruling.certificate if ruling is not None and ruling.standing is Standing.AUTHORITY else b""
 
     def delegation(self) -> Delegation | None:
-        """This machine's delegation, if it has one."""
+        """Return this machine's credentials as a delegated CA, or None if it is not one."""
         for name in self.own_names():
             node = self._nodes.load(name)
             if node is None:
@@ -1038,14 +1044,14 @@ class NodeIssuer:
         raise self._in_use(node_id)
 
     def new_client(self, node_id: str | None, now_ms: int) -> StoredNode:
-        """A short-lived node below ``node_id``, or below this machine's first node."""
+        """Create a short-lived client identity, certified by the node ``node_id`` or by this machine's first node."""
         issuer = self._client_issuer(node_id, now_ms)
         name = f"{issuer.name}/cli-{os.urandom(4).hex()}"
         keys = NodeKeys.generate()
         return StoredNode(name, keys, self._sign_as_machine(issuer, name, keys, now_ms, CLIENT_LIFE_MS))
 
     def renew(self, node: StoredNode, *, client: bool, now_ms: int) -> StoredNode:
-        """The node with the certificate that it would get if it started now."""
+        """Return the node with an up-to-date certificate, as if it were starting now."""
         if not client:
             return self._certified(node.name, now_ms)
         issuer = self._certified(node.name.partition("/")[0], now_ms)
@@ -1058,7 +1064,7 @@ class NodeIssuer:
         return sorted(names, key=lambda name: (name != self.machine, name))
 
     def has_machine_name(self) -> bool:
-        """Whether the machine's name is certified. If not, all its names were chosen for particular nodes."""
+        """Whether the CA has certified the machine's own name, rather than only names chosen for particular nodes."""
         pattern = re.compile(rf"{re.escape(self.machine)}(-\d+)?")
         return any(map(pattern.fullmatch, self.own_names()))
 
@@ -1083,16 +1089,19 @@ class NodeIssuer:
         """The names that a starting node tries on the machine with the root CA key, which can certify new names."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            yield from _names_below(own[0])  # own[0] belongs to a node that may start again at any time
+            # Do not take ``own[0]`` itself: it was chosen for a particular node, which may restart at any time.
+            yield from _names_below(own[0])
             return
         names = numbered(self.machine)
         for first in names:
             yield first
             own = self.own_names()
-            if first in own:  # the node is running; otherwise another machine has the name
+            # The caller could not use ``first``. Either a local node is running under it, or another machine owns it.
+            if first in own:
                 # Earlier versions named additional nodes like machines (``desk-2``). Reuse those names, so that the
                 # nodes find their files.
-                if len(own) > 1:  # trying all numbers takes milliseconds
+                # The search takes milliseconds, so it is skipped if the machine has no other name.
+                if len(own) > 1:
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)
                 return
@@ -1164,7 +1173,8 @@ class NodeIssuer:
         try:
             verified = self._verifier.verify(stored.certificate, now_ms, stored.keys.curve_public)
         except CertificateRefused as refusal:
-            return refusal.reason_code is RefusalReason.EXPIRED  # a new certificate would only hide any other fault
+            # Renew only an expired certificate. Renewing for any other reason would hide the problem.
+            return refusal.reason_code is RefusalReason.EXPIRED
         return verified.not_after_ms - now_ms < NODE_LIFE_MS // 2
 
     def _sign_as_machine(self, issuer: StoredNode, name: str, keys: NodeKeys, now_ms: int, life_ms: int) -> bytes:

@@ -49,9 +49,11 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# A new node skips all broadcasts before the positions in a HELLO or ANSWER. These equivalent kinds prevent that.
+# A new node skips all broadcasts before the positions that it gets in a HELLO or an ANSWER. To a node that must not
+# skip any, the positions are sent with these kinds instead.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
-FIRST_TRY_S: Final = 3.0  # the timeout for the first neighbours, while all nodes are connecting at once
+# This is the timeout for connecting to the first neighbours, when all nodes are connecting at once.
+FIRST_TRY_S: Final = 3.0
 GREETED_S: Final = 10.0  # a new member is greeted within this time, if the mesh has had a broadcast
 
 
@@ -87,7 +89,8 @@ class BroadcastTrees:
         self.signer = signer
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
-        self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S  # see ``timeout_scale_of``
+        # The timeouts grow in proportion to the node's idle timer interval.
+        self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S
         self._overlay = Overlay(
             runtime.node_id,
             self._rings,
@@ -98,15 +101,20 @@ class BroadcastTrees:
         )
         self._is_dormant = True
         self._is_client = False
-        self._first_receivers: dict[str, None] = {}  # the members at the time of the first broadcast: they all get it
-        self._new_until = 0.0  # a node that was dormant for longer has joined before the first broadcast
+        # These nodes were members when the mesh's first broadcast was sent, so they must not skip it.
+        self._first_receivers: dict[str, None] = {}
+        # If this node is still dormant at this time, it must have joined before the mesh's first broadcast.
+        self._new_until = 0.0
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
-        self._origins: dict[str, tuple[int, Origin]] = {}  # by node: its incarnation, and the origin of its messages
-        self._unverified: dict[str, str] = {}  # the neighbour that forwarded an unverified broadcast, by origin
-        self._credit: SharedCredit | None = None  # belongs to the frame that is being received or published
+        # This caches the incarnation and the message ``Origin`` of each broadcasting node.
+        self._origins: dict[str, tuple[int, Origin]] = {}
+        # For each origin whose broadcast could not be verified yet, this has the neighbour to ask for it again.
+        self._unverified: dict[str, str] = {}
+        # This is the flow control credit of the frame that is currently being received or published.
+        self._credit: SharedCredit | None = None
         self._encoded: tuple[Gossip, bytes] | None = None
         dispatcher.register(self.receive, Kind.TREE)
 
@@ -121,13 +129,15 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            self.machine.settle()  # so that it tells the newcomer where to begin
+            # This node stops counting as new, so that it tells the new member at which broadcast to start.
+            self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
         sender = self._unverified.pop(node_id, "")
         if sender in self._neighbours:
-            self._add(now, sender, is_greeting=True)  # makes the sender repeat the unverified broadcasts
+            # A new greeting makes the neighbour resend the broadcasts that could not be verified before.
+            self._add(now, sender, is_greeting=True)
 
     def member_away(self, node_id: str) -> None:
         """Leave a node that is dead, or has left, out of the trees."""
@@ -161,7 +171,7 @@ class BroadcastTrees:
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
-        """Greet neighbours even while dormant: no node chooses a client, so no broadcast would wake it."""
+        """Connect to neighbours even before the first broadcast, because no node picks a client as its neighbour."""
         self._is_client = True
 
     def _wake(self, now: float) -> None:
@@ -181,17 +191,17 @@ class BroadcastTrees:
         self._own.clear()
 
     def leave(self) -> None:
-        """Begin nothing new, because the node is about to leave. Messages on their way are still sent."""
+        """Stop taking part in the trees, because the node is shutting down. Queued messages are still sent."""
         self.is_on = False
 
     def position_of(self, node_id: str, incarnation: int) -> int | None:
-        """The number expected next from that incarnation; None if none of its broadcasts has arrived."""
+        """Return the number of the next broadcast expected from this run of a node, or None if none has arrived."""
         return self.machine.position_of(node_id, incarnation) or None
 
     # -- broadcasts of this node ---------------------------------------------------------------------------------------
 
     def publish(self, count: int, data: bytes) -> None:
-        """Push a frame of ``count`` messages, which was sent on the publish socket too."""
+        """Send a frame of ``count`` broadcasts along the trees. The caller has also sent it on the PUB socket."""
         machine = self.machine
         if machine.own.incarnation != self._runtime.incarnation:
             machine.set_incarnation(self._runtime.incarnation)
@@ -216,7 +226,7 @@ class BroadcastTrees:
         return self.machine.own.expected if undelivered is None else undelivered
 
     def held_from(self, position: int) -> list[bytes] | None:
-        """This node's broadcasts from that number on; None if the first of them is no longer held."""
+        """Return this node's buffered broadcast frames from ``position`` on, or None if that one is not buffered."""
         own = self.machine.own
         if not own.oldest_held <= position < own.expected:
             return None
@@ -261,7 +271,7 @@ class BroadcastTrees:
         self._apply(self.machine.receive(now, sender, message))
 
     def _wake_for(self, now: float, message: TreeMessage) -> None:
-        """Wake if the message shows that there has been a broadcast."""
+        """Leave the dormant state if the message shows that some node has sent a broadcast."""
         if self._is_dormant and now >= self._new_until:
             self.machine.settle()
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
@@ -277,7 +287,8 @@ class BroadcastTrees:
             return True
         member = self._members.get(frame.origin)
         if member is None:
-            self._unverified[frame.origin] = sender  # asked for again when its origin is known
+            # ``add_member`` requests the frame again once its origin's certificate is known.
+            self._unverified[frame.origin] = sender
             return False
         return self.is_genuine(frame, member.certificate, sender)
 
@@ -333,7 +344,7 @@ class BroadcastTrees:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> float:
-        """Returns when to call this again."""
+        """Handle timeouts, and replace neighbours that have failed. Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._apply(self.machine.handle_timeout(now))
@@ -353,7 +364,7 @@ class BroadcastTrees:
         return self._overlay.next_deadline() if self._is_client or not self._is_dormant else None
 
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
-        """Check whether a neighbour can be reached, and accepts what it is sent."""
+        """Drop a neighbour that is unreachable, pause sending to one that lags, and resume once it has room."""
         if neighbour.is_over or neighbour.unreached_s(now) > self._overlay.try_s:
             self._overlay.down(now, node_id)
             self._remove(now, node_id)
@@ -407,7 +418,8 @@ class BroadcastTrees:
         """Deliver a frame to the agents here. ``credit`` is held until they have finished with it."""
         data: SignedFrame = frame.data
         if data.topic_frame is None:
-            return  # this node's own, which its agents get directly
+            # This node published the frame, and delivers it to its own agents directly.
+            return
         credit_window = DeliveredFrame(credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
         topic_frame = data.topic_frame
         published = PublishedMessages(
@@ -440,10 +452,10 @@ class BroadcastTrees:
 
 
 class SharedCredit:
-    """The credit that one received record uses. Its sender gets it back when this node no longer needs the record.
+    """The reference-counted flow control credit of one record, which its sender gets back after the last release.
 
-    So a node that passes broadcasts on slowly slows down their senders. The first holder is the input that the record
-    came with.
+    A node that forwards broadcasts slowly therefore slows down their senders. The count starts at 1, for the code that
+    receives or publishes the record.
     """
 
     __slots__ = ("_holders", "_release", "_size")
@@ -457,13 +469,13 @@ class SharedCredit:
         self._holders += 1
 
     def release(self) -> None:
-        """End one hold."""
+        """Drop one reference, and return the credit to the sender if that was the last."""
         self._holders -= 1
         if not self._holders:
             self._release(self._size)
 
     def is_held_after_input(self) -> bool:
-        """End the input's hold. Returns False if nothing else needs the record: the caller returns its credit then."""
+        """Drop the initial reference, and return whether others remain. If not, the caller returns the credit."""
         self._holders -= 1
         return self._holders > 0
 
@@ -478,7 +490,7 @@ class DeliveredFrame:
     serves_other_nodes = True
 
     def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
-        """An agent may hold ``max_bytes`` for as long as it likes."""
+        """An agent that holds less than ``max_bytes`` is never considered to be stalling this frame's sender."""
         self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
@@ -492,7 +504,7 @@ class DeliveredFrame:
             self._credit.hold()
 
     def release(self, size: int) -> None:
-        """Take back ``size`` bytes from a mailbox."""
+        """Note that a mailbox has finished with ``size`` bytes, and release the credit when none are left."""
         self._held_bytes -= size
         if self._is_held and self._held_bytes <= 0:
             self._is_held = False
@@ -509,7 +521,7 @@ MAX_FRAMES: Final = 512  # publishing waits once this many frames are unacknowle
 
 
 class OwnFrame:
-    """A frame that this node has published, on its way to neighbours."""
+    """Tracks which neighbours have yet to acknowledge a frame that this node has broadcast."""
 
     __slots__ = ("_given_up", "_has_any_ack", "_sent", "_waiting", "first")
 
@@ -517,8 +529,9 @@ class OwnFrame:
         self.first = first
         self._waiting = 0  # the number of links that have not sent the frame yet
         self._sent: dict[Outbox, int] = {}  # the frame's record number on each link that has not acknowledged it
-        self._given_up: dict[Outbox, int] = {}  # the same for links that are not waited for, and may only be slow
-        self._has_any_ack = False  # a neighbour has acknowledged it
+        # These links are no longer waited for, but a late acknowledgement from one of them still counts.
+        self._given_up: dict[Outbox, int] = {}
+        self._has_any_ack = False
 
     def waits(self) -> None:
         """Count one more link that will send the frame."""
@@ -554,7 +567,8 @@ class OwnBroadcasts:
     def __init__(self, window_bytes: int, progressed: Callable[[], None]) -> None:
         self._window_bytes = window_bytes
         self._progressed = progressed
-        self._frames: dict[int, OwnFrame] = {}  # by their first numbers
+        # The frames are keyed by the number of their first message.
+        self._frames: dict[int, OwnFrame] = {}
         self._held_bytes = 0
 
     def add(self, first: int) -> None:
@@ -562,11 +576,11 @@ class OwnBroadcasts:
         self._frames[first] = OwnFrame(first)
 
     def get(self, first: int) -> OwnFrame | None:
-        """The frame with that first number, unless it was delivered long ago."""
+        """Return the frame that starts with message number ``first``, or None if it is no longer tracked."""
         return self._frames.get(first)
 
     def credit_for(self, size: int) -> SharedCredit:
-        """The credit that counts a frame's bytes until all links have had room for it."""
+        """Count ``size`` bytes as waiting until the returned credit is released, when all links have taken them."""
         self._held_bytes += size
         return SharedCredit(size, self._release)
 
@@ -576,12 +590,12 @@ class OwnBroadcasts:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes that some neighbour has no room for. If too many frames are unacknowledged, a whole window."""
+        """The bytes that are queued for neighbours. At ``MAX_FRAMES`` this is a full window, to block publishers."""
         return self._held_bytes if len(self._frames) < MAX_FRAMES else self._window_bytes
 
     @property
     def undelivered(self) -> int | None:
-        """The first number that some neighbour may lack."""
+        """The number of the oldest broadcast that is not fully acknowledged, or None if there is none."""
         return next(iter(self._frames), None)
 
     def lost(self, link: Outbox) -> None:
@@ -615,7 +629,7 @@ class _Waiting(NamedTuple):
 
 
 class NeighbourLink:
-    """Sends to one neighbour, over one session, in order. What the link has no room for waits here with its credit."""
+    """Sends messages to one neighbour in order, and queues them while the link's send window is full."""
 
     def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
@@ -656,7 +670,8 @@ class NeighbourLink:
                     self._queue.popleft()
                     _finish(waiting, sent)
         except PeerLost:
-            self.clear()  # the session is over, as ``is_over`` tells
+            # The session has ended. ``BroadcastTrees`` notices that through ``is_over``.
+            self.clear()
         finally:
             self._is_busy = False
 
@@ -690,11 +705,11 @@ class NeighbourLink:
 
     @property
     def has_room(self) -> bool:
-        """Whether a message would leave at once."""
+        """Whether a message can be sent immediately, without being queued."""
         return not self._is_busy and self.link.budget > 0
 
     def unreached_s(self, now: float) -> float:
-        """How long the link has been looking for a connection."""
+        """Return for how many seconds the link has been trying to reconnect, or 0 if it is not."""
         if not self.link.connection.is_reconnecting:
             self._unreached_at = None
         elif self._unreached_at is None:

@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-# These limit what waits in one buffer, or for one agent: as many subjects as a group retains by default, and the bytes
-# of ten 4K images. Buffers share their payloads.
+# These limits apply to each buffer and to each agent's pending messages. They allow as many keys as a group retains by
+# default, and the bytes of ten 4K images. Buffers share their payloads, and do not copy them.
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 MAX_SUBSCRIPTIONS: Final = 10_000  # limits the memory that peers can make this node use
@@ -40,7 +40,10 @@ def subject_of(message: LatestMessage) -> Subject:
 
 
 def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage], list[tuple[int, int, int]]]:
-    """The last message of each subject in a frame, and the others as ranges: their agent, first number and count."""
+    """Split a frame into the latest messages of each publishing agent and key, and the messages they supersede.
+
+    The superseded messages are returned as ranges of (agent id, first message number, count).
+    """
     messages: list[LatestMessage] = []
     replaced: list[tuple[int, int, int]] = []
     first = frame.first
@@ -63,7 +66,7 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
 
 
 class LatestMessages:
-    """The latest message of each subject. A message that replaces another takes over its position in the order."""
+    """The latest message for each subject (group, publishing agent and key). A replacement keeps the queue position."""
 
     __slots__ = ("by_subject", "size")
 
@@ -97,7 +100,7 @@ def detail_of(cause: LossCause, whom: str) -> str:
 
 
 class ConflationBuffer:
-    """The messages of one priority that wait for one subscription of a node."""
+    """The latest messages of one priority that have not been sent yet to one ``newest=True`` subscription."""
 
     __slots__ = ("asked", "is_sending", "is_wanted", "node_id", "not_from", "priority", "topic", "waiting")
 
@@ -105,14 +108,21 @@ class ConflationBuffer:
         self.node_id = node_id
         self.topic = topic
         self.priority = priority
-        self.not_from: int | None = None  # a sole local member, whose own messages are skipped
+        # If the only subscriber is an agent of this node, this is its id, so that its own messages are skipped.
+        self.not_from: int | None = None
         self.waiting = LatestMessages()
-        self.is_wanted = True  # the subscriber allows a round
-        self.asked: list[Subject] = []  # the subjects of the subscriber's unanswered refresh request
-        self.is_sending = False  # a large message waits for the link
+        # This is true while the subscriber is ready for the next batch of messages.
+        self.is_wanted = True
+        # The subscriber has asked whether these subjects have newer messages, and is waiting for the reply.
+        self.asked: list[Subject] = []
+        # This is true while a background task is sending a large message.
+        self.is_sending = False
 
     def take_round(self) -> tuple[list[LatestMessage], int]:
-        """Take a frame of small messages, or one large message. Also returns how many ``asked`` subjects it covers."""
+        """Remove and return the next batch to send: a frame's worth of small messages, or one large message.
+
+        The second result says how many of the subjects in ``asked`` the batch answers.
+        """
         asked = self.asked
         self.asked = []
         waiting = self.waiting
@@ -151,16 +161,18 @@ class ConflatingPublisher:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
-        self.buffers: dict[tuple[str, bytes], list[ConflationBuffer]] = {}  # by node and topic, then by priority
+        # Each subscription, keyed by node and topic, has one buffer per priority.
+        self.buffers: dict[tuple[str, bytes], list[ConflationBuffer]] = {}
         self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
-        self._matching: dict[str, list[list[ConflationBuffer]]] = {}  # a cache, by group
+        # This caches the buffers of the subscriptions that match each group.
+        self._matching: dict[str, list[list[ConflationBuffer]]] = {}
         self._due: dict[ConflationBuffer, None] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._allow_all)
 
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
-        """Add or renew a subscription, and allow it one round. Returns False if there are too many subscriptions."""
+        """Add or renew a subscription, which gets its next batch unrequested. Returns False if there are too many."""
         if (node_id, topic) not in self.buffers:
             if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
                 return False
@@ -195,7 +207,7 @@ class ConflatingPublisher:
         return [buffers[0].node_id for buffers in self._buffers_of(group)]
 
     def waits_for(self, group: str, number: int) -> str | None:
-        """A node that has not asked for this message yet, if there is one."""
+        """Return a node for which this message is still buffered, or None if there is none."""
         buffers = (buffer for buffers in self._buffers_of(group) for buffer in buffers)
         waiting = ((buffer.node_id, one) for buffer in buffers for one in buffer.waiting.by_subject.values())
         return next((node_id for node_id, one in waiting if (one.group, one.number) == (group, number)), None)
@@ -274,12 +286,12 @@ class ConflatingPublisher:
             self._send_soon(buffer)
 
     def _allow_all(self, node_id: str) -> None:
-        """Allow the node a new round, because a round or request may have been lost with the previous session."""
+        """Send a node its next batches without a request, which may have been lost with the previous session."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
-        """Send after this tick of the loop, so that messages to many names share a round."""
+        """Send the buffer in the next loop iteration, so that messages to many groups share one batch."""
         if not buffer.is_sending and (buffer.asked or (buffer.is_wanted and buffer.waiting.by_subject)):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)
@@ -302,7 +314,8 @@ class ConflatingPublisher:
             else:
                 link = self._links.get(buffer.node_id)
                 if buffer.priority >= HIGH and messages and link is not None and link.unacknowledged:
-                    copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be congested
+                    # The link may be congested, so urgent messages are also sent on the PUB socket.
+                    copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None
                 self._unicast.send_control(buffer.node_id, round_)
                 self._send_soon(buffer)
         for copy in copies:
@@ -328,7 +341,7 @@ class ConflatingPublisher:
             self.subscribe(node_id, topic)
 
     def busy_nodes(self) -> list[str]:
-        """The nodes for which a round waits to be sent."""
+        """Return the nodes to which a batch is being sent, or is about to be."""
         return [
             buffer.node_id
             for buffers in self.buffers.values()

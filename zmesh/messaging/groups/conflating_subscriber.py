@@ -76,7 +76,7 @@ MAX_PASSED_OVER: Final = 2
 
 
 class ConflatedFeed:
-    """The messages of one priority that one publisher sends for one subscription of this node."""
+    """The protocol state of one ``newest=True`` subscription at one publisher, for one priority."""
 
     __slots__ = (
         "delay_ms",
@@ -97,16 +97,17 @@ class ConflatedFeed:
         self.topic = topic
         self.priority = priority
         self.needs_request = False  # the publisher is waiting for this node to request the next round
-        self.refreshing: list[Subject] = []  # the subjects of the unanswered refresh request
+        # This node has asked the publisher for newer messages of these subjects, and has no reply yet.
+        self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
         # This estimates the round-trip time. A refresh is pointless for a message that is younger than that.
         self.rtt_s = 0.0
-        # This is the baseline one-way delay, including the clock offset. Any delay above it counts as a round's age.
+        # This is the baseline one-way delay, including the clock offset. Any extra delay counts as the messages' age.
         self.delay_ms = 0
 
 
 class PendingLatest:
-    """The messages of one feed that wait for one agent."""
+    """The latest messages from one publisher that are waiting to be delivered to one agent."""
 
     __slots__ = ("fresh_at", "waiting")
 
@@ -130,7 +131,7 @@ class InFlightCredit:
 
 
 class ConflatingSubscriber:
-    """One agent, and the latest messages that wait for it.
+    """Delivers messages to one agent that has subscribed with ``newest=True``.
 
     The agent gets one message of each priority at a time. The next round is requested only when the agent is ready for
     it, so that the round is fresh. A message may still become stale on this node, if the process was frozen or the
@@ -223,7 +224,7 @@ class ConflatingSubscriber:
     # -- to the agent --------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Give the agent what it is ready for, by priority. Called from the loop, never from a task."""
+        """Deliver as many messages as the agent can take, by priority. Call this from a loop callback, not a task."""
         self._awaits_refresh = False
         for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
             by_feed = self._pending[priority]
@@ -232,7 +233,10 @@ class ConflatingSubscriber:
                 pass
 
     def _deliver_next(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
-        """Request a round for each drained feed, and deliver at most one message. Returns whether one was taken."""
+        """Deliver at most one waiting message to the agent, and return whether one was taken from the queue.
+
+        Publishers whose messages have all been delivered are first asked for their next batch.
+        """
         is_ready = not self._awaits_refresh and self._is_ready()
         for feed in [feed for feed, pending in by_feed.items() if not pending.fresh_at]:
             if is_ready or feed.priority >= HIGH:
@@ -265,13 +269,17 @@ class ConflatingSubscriber:
         self.wake()
 
     def _request_round(self, feed: ConflatedFeed) -> None:
-        # A round that is requested during a refresh would become stale while it queues behind the reply.
+        # Wait for the reply to a refresh request first: a new batch would become stale while queued behind it.
         if feed.needs_request and not feed.refreshing:
             feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
     def _ensure_fresh(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
-        """Whether the subject's message is fresh, or its refresh has timed out. Starts a refresh if necessary."""
+        """Return whether a subject's waiting message may be delivered now.
+
+        If the message is stale, this asks the publisher for a newer one, and returns False until the reply or a
+        timeout.
+        """
         now = self._runtime.clock()
         if now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s) or not feed.topic:
             return True
@@ -374,7 +382,8 @@ class ConflatingSubscribers:
         self._by_agent: dict[int, ConflatingSubscriber] = {}
         self.by_topic: dict[bytes, dict[ConflatingSubscriber, None]] = {}
         self._index: WildcardIndex[bytes] = WildcardIndex()
-        self._feeds: dict[str, dict[tuple[bytes, int], ConflatedFeed]] = {}  # by node, then by topic and priority
+        # The feeds are indexed by publishing node, and then by topic and priority.
+        self._feeds: dict[str, dict[tuple[bytes, int], ConflatedFeed]] = {}
         unicast.register(ConflatedRound, self._receive)
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
@@ -432,7 +441,7 @@ class ConflatingSubscribers:
         return list(self._by_agent[agent_id].topics) if agent_id in self._by_agent else []
 
     def all(self) -> list[tuple[str, int]]:
-        """Each group or pattern, with each agent that has joined it."""
+        """Return all ``newest=True`` subscriptions as (group or pattern, agent id) pairs."""
         return [
             (group_of(topic) or "", one.agent_id) for topic, subscribers in self.by_topic.items() for one in subscribers
         ]
@@ -484,7 +493,7 @@ class ConflatingSubscribers:
         self._accept_round(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
 
     def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
-        """Accept the copy of an urgent round that has bypassed a congested link. Raises ``ProtocolViolation``."""
+        """Accept urgent messages sent on the PUB socket to bypass a congested link. Raises ``ProtocolViolation``."""
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
@@ -499,7 +508,7 @@ class ConflatingSubscribers:
                 subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), self._runtime.clock())
 
     def _accept_round(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
-        """Update the feed's delay estimates, and distribute a round to the subscribed agents."""
+        """Pass a publisher's batch to the subscribed agents, and update the latency estimates for that publisher."""
         runtime = self._runtime
         topic = round_.topic
         now = self._runtime.clock()
@@ -542,7 +551,7 @@ class ConflatingSubscribers:
         return topic == next(one for one in subscriber.topics if one in matching)
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
-        """Take the messages that a publisher of an earlier version sends to all its subscribers."""
+        """Conflate a frame locally, because its publisher runs an earlier version that sends every message."""
         group = origin.group or ""
         node_id = origin.node_id
         subscribers = self.of(group)

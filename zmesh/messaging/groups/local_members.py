@@ -95,7 +95,8 @@ class PublishedMessages(Struct, gc=False):
     first: int
     timestamp: int
     size: int
-    options: BroadcastOptions | None = None  # only for a single message
+    # Only a frame with a single message can have options.
+    options: BroadcastOptions | None = None
     priority: int = NORMAL
 
     @property
@@ -132,7 +133,7 @@ def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage)
 def published_messages(
     record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
-    """The messages of a record group published to a topic, made one by one when they are needed."""
+    """Return a lazy iterator over the messages of a record group, numbered from ``first``."""
     payloads = record_group.payloads
     sender = record_group.from_agent
     keys = record_group.keys
@@ -173,16 +174,18 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
     return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
-UNKNOWN_S: Final = 5.0  # how long to wait for a publisher's registry record, which heartbeats bring within 3 s
+# Messages wait this long for their sender to appear in the registry. Heartbeats deliver its record within 3 s.
+UNKNOWN_S: Final = 5.0
 
 
 class Newcomers:
-    """Postpones the frames of agents that are not in the registry yet. Such frames are dropped, and repaired later."""
+    """Drops frames from agents that are not in the registry yet, so that they are retransmitted later."""
 
     def __init__(self, runtime: NodeRuntime) -> None:
         self._access = runtime.access
         self._wait_s = runtime.with_min_wait(UNKNOWN_S)
-        self._until: dict[str, float] = {}  # by node
+        # For each publishing node, this is the time at which to stop waiting for its agents' records.
+        self._until: dict[str, float] = {}
 
     def postpone(self, now: float, origin: Origin, record_groups: Iterable[TopicRecordGroup]) -> bool:
         """Whether to postpone messages, because it is not known yet whether their agents may publish."""
@@ -224,7 +227,8 @@ class LocalMembers:
         # For each topic or pattern, this maps its agents to the number of retained messages that they want.
         self._members: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
-        self._found: dict[bytes, tuple[int, ...]] = {}  # a cache: the agents that receive a topic
+        # This caches the ids of the agents that receive each topic.
+        self._found: dict[bytes, tuple[int, ...]] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         self.slow_consumers = SlowConsumers(runtime, self.count, self._notify_missed)
 
@@ -268,14 +272,14 @@ class LocalMembers:
         return not members
 
     def all(self) -> list[tuple[str, int]]:
-        """Each group or pattern, with each agent that has joined it."""
+        """Return all memberships as (group or pattern, agent id) pairs."""
         return [(group_of(topic) or "", agent_id) for topic, members in self._members.items() for agent_id in members]
 
     def topics_of(self, agent_id: int) -> list[bytes]:
         return [topic for topic, members in self._members.items() if agent_id in members]
 
     def retained_wanted(self, topic: bytes) -> dict[int, int]:
-        """How many retained messages of a topic each agent that receives it wants first.
+        """Return how many retained messages of a topic each of its local receivers has requested, by agent id.
 
         An agent that has joined several matching patterns gets the largest number that it has asked for.
         """
@@ -355,7 +359,7 @@ class LocalMembers:
         return held
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
-        """The messages that ``deliver`` would hand to a member of a group, for an observer."""
+        """Yield a frame's messages for an observer, after the same decryption and policy checks as in ``deliver``."""
         opened = self._open(origin, frame)
         if opened is None or frame.is_durable:
             return
@@ -369,7 +373,7 @@ class LocalMembers:
             first += len(record_group.payloads)
 
     def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
-        """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
+        """Decrypt a frame if it is sealed. Returns None if that fails, or if the policy requires a missing seal."""
         if frame.options is None or frame.options.message_type < SEALED:
             if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
                 return frame
@@ -417,7 +421,7 @@ class LocalMembers:
             batch.priority = frame.priority
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
-        """Set the callback for messages that an agent will never get, or None."""
+        """Set the callback that reports the messages that an agent has missed. None removes the callback."""
         if callback is None:
             self._on_missed.pop(agent_id, None)
         else:

@@ -27,13 +27,13 @@ from zmesh.security.policy.rules import Act
 
 T = TypeVar("T")
 
-# A burst of this size is shown completely. A larger queue would show older messages on a slow link.
+# An observer sees a burst of up to this size in full. A larger queue would add latency on a slow link.
 QUEUE_BYTES: Final = 8 * 1024 * 1024
 # Each message counts this much more than its size, which limits a queue to about 30,000 messages.
 MESSAGE_BYTES: Final = 256
 # A feed sends this much before it waits for an acknowledgement.
 WINDOW_BYTES: Final = 128 * 1024
-# These rates limit the CPU time that an observer costs a publisher, which may also be the node that prints.
+# These rates limit the CPU time that an observer costs the publishing node, which may also run the observer.
 MAX_MESSAGES_PER_S: Final = 5000
 MAX_BYTES_PER_S: Final = 20_000_000
 # These limits bound the memory that peers and programs can make a publisher use.
@@ -45,7 +45,8 @@ RETRY_S: Final = 1.0
 class SkippingQueue(Generic[T]):
     """A FIFO queue that drops old items when it is full, preferably of the group that has made it overflow.
 
-    A camera therefore displaces its own pictures, and not the rare alarm beside them. The newest item is always kept.
+    For example, a camera's images displace older images, and not a rare alarm in another group. The newest item is
+    always kept.
     """
 
     def __init__(self) -> None:

@@ -87,7 +87,7 @@ class Observer:
         self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.SUBSCRIBE, key[2]))
 
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
-        """Keep the agent's mailbox empty: it gets broadcasts, durable messages, and what earlier versions publish.
+        """Drain the agent's mailbox, which gets broadcasts, durable messages and messages from earlier versions.
 
         A message that was sent to the agent itself is never skipped. With ``keeps_durable``, no durable message is.
         """
@@ -196,7 +196,7 @@ class Observers:
         unicast.register(ObservedFrame, self._receive)
 
     def add(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
-        """Raises ``UsageError``."""
+        """Create an observer of ``groups`` for an agent. Raises ``UsageError`` if a limit is exceeded."""
         if len(groups) > MAX_OBSERVED:
             raise UsageError(f"cannot watch more than {MAX_OBSERVED} topics at once: use a wildcard")
         if len(self.by_id) >= MAX_OBSERVERS_PER_NODE:

@@ -84,14 +84,18 @@ logger = logging.getLogger("zmesh.publish")
 
 GROUP_TIMEOUT_S: Final = 2.0  # how long joining and leaving wait for the peers to confirm
 MAX_GROUPS: Final = 10_000  # limits the groups in use, since each takes a few kB here and at every subscriber
-ROOM_INTERVAL_S: Final = 0.1  # the interval between searches for unused groups, at ``MAX_GROUPS``
-SUBSCRIBE_TIMEOUT_S: Final = 2.0  # allows for many round trips and handshakes
+# Once ``MAX_GROUPS`` is reached, unused groups are looked for at this interval.
+ROOM_INTERVAL_S: Final = 0.1
+# A publisher waits this long for its peers to subscribe, which allows for many round trips and handshakes.
+SUBSCRIBE_TIMEOUT_S: Final = 2.0
 FIRST_TIMEOUT_S: Final = 10.0  # a first publication waits longer if peers must get the announcement and connect
-FEW_MEMBERS: Final = 8  # up to this many nodes subscribe to each other in advance, which avoids that wait
+# In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
+FEW_MEMBERS: Final = 8
 CHECK_INTERVAL_S: Final = 0.05  # the timer resolution for reminders and retries, which wait 0.2 s or more
-# A publisher that never has to wait yields to the loop this often, if conflating subscribers depend on that.
+# A busy publisher yields to the event loop this often, so that large and ``newest=True`` messages are sent.
 PAUSE_S: Final = 0.002
-PAUSE_TICKS: Final = 4  # loop iterations to read a request, choose a round, start its task, and send it
+# It takes this many loop iterations to read a subscriber's request, pick its messages, start a task and send them.
+PAUSE_TICKS: Final = 4
 OBSERVERS_WAIT_S: Final = 1.0  # A leaving node sends to its observers for at most this long.
 QUEUED_BYTES: Final = 512  # the overhead of a queue group message: the group's name and the key
 
@@ -100,7 +104,8 @@ class GroupMember(Protocol):
     """The part of an ``Agent`` that groups use."""
 
     agent_id: int
-    queues: dict[str, str]  # the agent's queue in each group
+    # This maps each group name to the name of the queue group that the agent has joined there.
+    queues: dict[str, str]
 
 
 def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
@@ -134,7 +139,7 @@ class Groups:
         announce_publisher: Callable[[], None],
         peers: InitialSync,
     ) -> None:
-        """``announce_agent`` announces the queues of an agent, ``announce_publisher`` that this node publishes."""
+        """The ``announce_*`` callbacks tell the mesh an agent's queue groups, and that this node is a publisher."""
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._mailboxes = plane.mailboxes
@@ -172,7 +177,8 @@ class Groups:
         # This has each peer's record and the address of its publish socket, by node name.
         self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
-        self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
+        # This maps the id of each agent that is in a queue group to its ``GroupMember.queues``.
+        self._in_queues: dict[int, dict[str, str]] = {}
         self._is_wide = False
         self._has_few_members = True
         self._is_client = False
@@ -201,7 +207,7 @@ class Groups:
             await asyncio.sleep(PAUSE_S)
 
     def close(self, error: NetworkError) -> None:
-        """Stop. Tasks that wait for a receipt get ``error``."""
+        """Close all subscriptions and topics. Tasks that are waiting for a receipt get ``error``."""
         self.subscriptions.close()
         self._conflating_subscribers.close()
         self.publisher.close(error)
@@ -211,7 +217,7 @@ class Groups:
     def publish_at_once(
         self, from_agent: int, group: str | None, payload: bytes, encoding: Encoding = BYTES
     ) -> Receipt | None:
-        """``publish`` for a plain message that need not wait. Returns None, and does nothing, for any other.
+        """Publish a small message without waiting. Returns None if the caller must use ``publish`` instead.
 
         This is the hot path. The checks of the first message hold for all that follow it in the same frame.
         """
@@ -247,7 +253,8 @@ class Groups:
             payload = self._checked(group, payload)
         if encoding is not BYTES:
             check_encoding(encoding)
-        key = checked_key(key) if key else ""  # before the topic is opened, so that a wrong key opens none
+        # Validate the key first, so that an invalid key does not create a topic.
+        key = checked_key(key) if key else ""
         if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
             runtime.access.check_publish_unsealed(group)
@@ -256,7 +263,8 @@ class Groups:
         topic = self._published.get(group) or await self._open_topic(group)
         if topic.budget <= 0:
             await topic.wait_for_room(len(payload), priority)
-            topic = self._published.get(group) or await self._open_topic(group)  # an idle topic may be evicted
+            # Look the topic up again, because it may have been evicted during the wait.
+            topic = self._published.get(group) or await self._open_topic(group)
         trace = runtime.tracing.headers() if runtime.tracing.is_on else None
         if options is None:
             number = topic.append(from_agent, payload, key, priority, trace, encoding)
@@ -300,7 +308,7 @@ class Groups:
             self._pause_at = self._runtime.clock() + PAUSE_S
 
     async def _topic_to_read(self, from_agent: int, group: str) -> PublishedTopic:
-        """The topic of a group, once all nodes with agents in it have had time to subscribe."""
+        """Return a group's topic, after waiting for the other nodes to subscribe."""
         if self._runtime.access.policy is not None:
             self._check_publish(from_agent, group)
         await self._wait_for_subscribers(is_broadcast=False)
@@ -320,11 +328,11 @@ class Groups:
         topic.send_alone(from_agent, payload, options=options)
 
     def memberships(self) -> list[tuple[str, int]]:
-        """The groups and patterns that agents here have joined, each with an agent, but not those joined in a queue."""
+        """Return the local memberships as (group or pattern, agent id) pairs, except those in queue groups."""
         return self._members.all() + self._conflating_subscribers.all() + self._observers.members.all()
 
     def subscribers(self) -> Iterator[tuple[str, int, str, str]]:
-        """Each subscription of an agent here: its group or pattern, the agent, its mode, and its queue or ""."""
+        """Yield (group or pattern, agent id, mode, queue name or "") for each subscription of a local agent."""
         yield from ((group, agent_id, "all", "") for group, agent_id in self._members.all())
         yield from ((group, agent_id, "newest", "") for group, agent_id in self._conflating_subscribers.all())
         yield from ((group, agent_id, "observer", "") for group, agent_id in self._observers.members.all())
@@ -353,7 +361,7 @@ class Groups:
         priority: MessagePriority = MessagePriority.NORMAL,
         encoding: Encoding = BYTES,
     ) -> Receipt:
-        """Send a message that only the nodes with agents in the group now can read."""
+        """Publish a message that is encrypted end to end for the nodes that currently subscribe to the group."""
         if self._runtime.sealer is None:
             raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
@@ -374,7 +382,7 @@ class Groups:
         return receipt
 
     def _check_publish(self, from_agent: int, group: str | None) -> None:
-        """Raises ``Refused`` if other nodes would refuse what this agent publishes there."""
+        """Raise ``Refused`` if the policy does not allow the agent to publish to the group, or to broadcast."""
         act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
         self._runtime.access.check(act, target, from_agent)
 
@@ -387,7 +395,7 @@ class Groups:
         self._reconcile_pauses()
 
     def _reconcile_pauses(self) -> None:
-        """Report the groups that agents here have joined, and that the policy does not let this node hear."""
+        """Report each group that a local agent has joined, but that the policy forbids this node to subscribe to."""
         access = self._runtime.access
         own = self._runtime.node_id
         joined = [group for group, _ in self.memberships()]
@@ -433,7 +441,7 @@ class Groups:
         self._has_begun = True
 
     async def _open_topic(self, group: str | None) -> PublishedTopic:
-        """Create the topic of a group that is new here, or was forgotten."""
+        """Create a group's topic on its first publication, or after the topic was evicted."""
         name = None if group is None else checked_group_name(group)
         if name is not None and self.publisher.is_crowded:
             await self._make_room()
@@ -447,10 +455,12 @@ class Groups:
         """Forget unused groups. Raises ``UsageError`` if there are still too many."""
         with suppress(TimeoutError):
             async with asyncio.timeout(GROUP_TIMEOUT_S):
-                await asyncio.sleep(0)  # let what was published in this tick of the loop leave first
+                # Yield first, so that pending messages are sent and their topics can become idle.
+                await asyncio.sleep(0)
                 self.publisher.forget_idle()
                 while len(self._published) >= MAX_GROUPS:
-                    await asyncio.sleep(ROOM_INTERVAL_S)  # subscribers by pattern answer meanwhile
+                    # More topics become idle as wildcard subscribers acknowledge their messages.
+                    await asyncio.sleep(ROOM_INTERVAL_S)
                     self.publisher.forget_idle()
         if len(self._published) >= MAX_GROUPS:
             raise UsageError(
@@ -459,7 +469,7 @@ class Groups:
             )
 
     def retain(self, group: str, retention: Retention | None) -> None:
-        """See ``AgentNetwork.retain``."""
+        """Set which messages to keep for late joiners of a group or pattern. Implements ``AgentNetwork.retain``."""
         if retention is not None and not isinstance(retention, Retention):
             raise UsageError(f"retention must be a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
         self._retentions.declare(checked_group(group), retention)
@@ -489,7 +499,7 @@ class Groups:
     async def join(
         self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_conflated: bool = False
     ) -> None:
-        """See ``Agent.join_group``."""
+        """Add an agent to a group, and wait for the publishers to confirm. Implements ``Agent.join_group``."""
         if type(is_conflated) is not bool:
             raise UsageError(f"newest={is_conflated!r:.60} must be True or False")
         if is_conflated and queue is not None:
@@ -521,7 +531,8 @@ class Groups:
         except TimeoutError:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
-            if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
+            # If the event loop was blocked, all confirmations may have arrived together with the timeout.
+            if late := ", ".join(dict.fromkeys(waited_for)):
                 logger.warning(
                     "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; "
                     "still retrying",
@@ -599,7 +610,7 @@ class Groups:
             self._announce_agent(agent.agent_id)
 
     async def leave(self, agent: GroupMember, group: str) -> None:
-        """See ``Agent.leave_group``."""
+        """Remove an agent from a group, and notify the publishers. Implements ``Agent.leave_group``."""
         self._leave_queue(agent, group)
         to_notify = self._unsubscribe(agent.agent_id, checked_group(group))
         links = self._links
@@ -647,11 +658,11 @@ class Groups:
         self._members.slow_consumers.forget(agent_id)
 
     def never_stall_for(self, agent_id: int) -> None:
-        """See ``SlowConsumers.never_stall_for``."""
+        """Let a stuck agent miss messages instead of blocking publishers, even if it is their only receiver."""
         self._members.slow_consumers.never_stall_for(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
-        """See ``Agent.on_missed``."""
+        """Set or remove the callback for messages that an agent has missed. Implements ``Agent.on_missed``."""
         check_callback(callback)
         self._members.on_missed(agent_id, callback)
 
@@ -696,14 +707,14 @@ class Groups:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
     def _subscribes_early(self, record: NodeRecord) -> bool:
-        """Whether this node and a peer subscribe to each other before one publishes. Most clients only call."""
+        """Whether this node and a peer subscribe to each other in advance. Clients rarely publish, so they do not."""
         return self._has_few_members and not (self._is_client or record.client)
 
     def _records(self) -> list[NodeRecord]:
         return [record for node_id, (record, _) in self._peers.items() if node_id not in self._away]
 
     def act_as_client(self) -> None:
-        """Subscribe only to the peers that publish, and let no broadcast tree lead through this node."""
+        """Subscribe only to peers that publish, and join the broadcast trees as a client."""
         self._is_client = True
         self.trees.act_as_client()
 
@@ -741,7 +752,7 @@ class Groups:
                     self._subscribe_at(record, address)
 
     def set_size(self, members: int) -> None:
-        """Set the number of members, for the peers that are added from now on."""
+        """Set the size of the mesh, which decides whether to subscribe in advance to peers that are added later."""
         self._has_few_members = members <= FEW_MEMBERS
 
     def peer_away(self, node_id: str) -> None:
@@ -763,7 +774,7 @@ class Groups:
     # -- reports on messages -------------------------------------------------------------------------------------------
 
     def _report_of(self, identity: MessageIdParts, prefix: str) -> MessageReport | None:
-        """Report a published message. Returns None if this node does not know the id as one of a published message."""
+        """Return the delivery status of a published message, or None if this node does not recognize its id."""
         topic = identity.receiver.encode() + b"\0"
         if topic != BROADCAST_TOPIC and topic[0] != GROUP:
             return None
@@ -794,9 +805,12 @@ class Groups:
 
 MAX_TOPICS_FOR_PEERS: Final = 10_000  # limits the topics that peers can create by subscribing
 SPARE_TOPICS: Final = 5000  # at least this many topics are created between searches for unused ones
-MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
-MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
-MAX_GRANTED_NODES: Final = 10_000  # beyond this, the oldest node is disconnected, and subscribes again if alive
+# The message numbers of this many evicted topics are kept, to match a subscriber's ``MAX_TOPICS_PER_PEER``.
+MAX_PAST_TOPICS: Final = 20_000
+# This many subscribed groups are tracked per node. A node with more is treated as subscribing to all groups.
+MAX_GRANTED: Final = 100
+# If more nodes subscribe, the oldest is disconnected. It subscribes again if it is still running.
+MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
 NOTHING_PUBLISHED: Final = 1  # the constant position of a pattern's topic, on which nothing is published
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
@@ -843,9 +857,11 @@ class Publisher:
         # When a forgotten group is published to again, its numbers continue: message ids contain them, and subscribers
         # may remember the old ones.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        self._other_past = PastTopic()  # other groups start here, above every number evicted from ``_past``
+        # Groups that are not in ``_past`` start numbering here, above every number that was evicted from ``_past``.
+        self._other_past = PastTopic()
         self._patterns = PatternSubscribers()
-        self._behind: dict[PublishedTopic, float] = {}  # see ``TopicParts``
+        # This maps each topic that may have unacknowledged messages to the time of its next check.
+        self._behind: dict[PublishedTopic, float] = {}
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
         self._forbidden: dict[str, dict[str, None]] = {}  # the groups and patterns that a policy has revoked, by node
         # These are the groups that the socket may still be sending to each node, even after the node has unsubscribed.
@@ -904,7 +920,7 @@ class Publisher:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether it is time for ``forget_idle``, before another topic is made."""
+        """Whether there are so many topics that ``forget_idle`` should run before another is created."""
         return len(self._topics) >= self._tidy_at or len(self.published) >= MAX_GROUPS
 
     def forget_idle(self) -> None:
@@ -984,7 +1000,8 @@ class Publisher:
         except TimeoutError:
             logger.info("broadcasting without waiting for %s, which has not subscribed yet", ", ".join(self.awaited))
             self.awaited.clear()
-            self._arrived.set()  # publications that began to wait later continue as well
+            # Also wake the other waiting publishers, whose timeouts have not expired yet.
+            self._arrived.set()
 
     # -- subscriptions -------------------------------------------------------------------------------------------------
 
@@ -1024,7 +1041,10 @@ class Publisher:
             self.disconnect(next(iter(self._granted)))
 
     def _granted_too_much(self) -> list[str]:
-        """The nodes whose sockets may still get a forbidden group. No refusal is counted: they may have left it."""
+        """Return the nodes to which the PUB socket may still be sending a group that the policy now forbids.
+
+        This does not count as a refused request, because the node may already have left the group.
+        """
         access = self._runtime.access
         if (policy := access.enforced) is None:
             return []
@@ -1080,7 +1100,7 @@ class Publisher:
         return ended
 
     def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
-        """Report a message that this node has published. Returns None if the id is not of such a message."""
+        """Return the delivery status of a message that this node has published, or None if it has not."""
         found = self._topics.get(topic)
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
@@ -1122,8 +1142,8 @@ class Publisher:
     def forget_incarnation(self, node_id: str) -> None:
         """Forget the subscriptions of a node's earlier incarnation.
 
-        A node that has only raised its incarnation still has its patterns, and answers a control message about each
-        with its position.
+        A node that has raised its incarnation without restarting still wants its wildcard and ``newest=True``
+        subscriptions. So it is sent a TAIL message for each, and its reply restores the subscription.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -1180,7 +1200,8 @@ class Publisher:
         elif topic is not None:
             self._receive_topic_control(node_id, control, topic)
         elif control.kind is TopicControlKind.POSITION:
-            self.subscribed(node_id, control.topic)  # an old UNSUBSCRIBED came after the node had subscribed again
+            # The node is still subscribed: a delayed UNSUBSCRIBED arrived after it had subscribed again.
+            self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
         now = self._runtime.clock()
@@ -1206,7 +1227,8 @@ class Publisher:
         if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
         if control.kind is TopicControlKind.POSITION:
-            self._subscribe_pattern(node_id, control.topic)  # an old UNSUBSCRIBED may have come late here too
+            # Restore the subscription, in case a delayed UNSUBSCRIBED has removed it.
+            self._subscribe_pattern(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
             self.conflating_publisher.unsubscribe(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED:

@@ -59,7 +59,7 @@ class Queues:
         self._status = status
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # the messages in flight, by outbox and record number
         self._unasked: dict[Outbox, list[int]] = {}  # the records whose outcome has not been requested yet
-        # The last route of this tick, and its group: consecutive messages share a record group.
+        # Each destination's last group and route are cached for one loop iteration, so that messages can be batched.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
@@ -157,11 +157,11 @@ class Queues:
             return True
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether keeping this message for a dead member could make a publisher wait."""
+        """Whether the backlog or the message is so large that buffering it for a dead node could block publishers."""
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
-        """The route for a message. A record group is for one group only, because a policy refuses it as a whole."""
+        """Return a message's route. Different groups never share one, because the policy refuses a batch as a whole."""
         from_agent = message.from_agent
         priority = message.priority
         trace = message.trace
@@ -204,11 +204,11 @@ class Queues:
                 self.failed(outbox, outbox.closed)
 
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
-        """See ``OutcomeListener``."""
+        """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet."""
         return self._sent.get(outbox, ())
 
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
-        """See ``OutcomeListener``."""
+        """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
         sent = self._sent.get(outbox, {})
         if not sent:
             return
@@ -223,13 +223,13 @@ class Queues:
                 self._end(message, failure_of(outbox, number, outcome, detail))
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
-        """See ``OutcomeListener``."""
+        """Redeliver the messages that were in flight through a failed outbox to other members."""
         self._unasked.pop(outbox, None)
         for message in self._sent.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
 
     def node_died(self, node_id: str) -> None:
-        """Send to other members what a dead node may not have handled. If the node returns, it handles that as well."""
+        """Redeliver a dead node's unconfirmed messages. If the node returns, they may be handled twice."""
         for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
@@ -274,7 +274,7 @@ class Queues:
             message.notify_change()
 
     def _close(self) -> None:
-        """Stop tracking messages, because the node is leaving. They have not failed: their members have them."""
+        """Stop tracking messages at shutdown. They do not count as failed, since members may still handle them."""
         sent = self._sent
         self._sent = {}
         self._unasked = {}
@@ -302,7 +302,8 @@ class QueuedMessage(Struct, eq=False):
     outbox: Outbox | None = None
     number: int = 0
     is_over: bool = False
-    is_abandoned: bool = False  # its publisher has left without hearing whether it was handled
+    # This is true if this node shut down before it learned whether the message was handled.
+    is_abandoned: bool = False
     error: NetworkError | None = None  # set if the message has failed
     changed: asyncio.Event | None = None  # wakes waiters when the message is redelivered or finished
 
@@ -349,7 +350,7 @@ class QueuedMessage(Struct, eq=False):
 
 
 class QueuedDelivery:
-    """The delivery of a message that went to a topic and to queues, for its receipt."""
+    """Tracks delivery for the receipt of a message that went both to ordinary subscribers and to queue groups."""
 
     def __init__(self, topic: DeliveryProgress, queued: Sequence[QueuedMessage]) -> None:
         self.receipt_prefix = topic.receipt_prefix
@@ -378,7 +379,7 @@ class QueuedDelivery:
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
-        """Wait until a member of each queue has handled it. Agents outside of queues do not report that."""
+        """Wait until one member of each queue group has handled the message. Other subscribers do not report that."""
         for message in self._queued:
             await message.handled()
 

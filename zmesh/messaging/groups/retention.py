@@ -62,7 +62,7 @@ class RetentionRules(Generic[T]):
         return len(self._declared)
 
     def of(self, group: str) -> T | None:
-        """What was declared last for the name of a group."""
+        """Return the value of the most recently declared rule that matches the group, or None."""
         found = [self._declared[each] for each in self._index.match(group)] if self._declared else []
         return max(found, key=lambda declared: declared[0])[1] if found else None
 

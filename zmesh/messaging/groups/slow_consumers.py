@@ -14,17 +14,19 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # expires before the publisher stops waiting for the whole node
+# An agent may stall a publisher for this long, which is less than the publisher waits for the whole node.
+HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
 BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
 CHECK_INTERVAL_S: Final = 0.25
-MAX_GAPS: Final = 1000  # limits an agent's open gaps (one per publisher and group); more are reported at once
+# An agent accumulates at most this many gaps, one per publisher and group. Further gaps are reported immediately.
+MAX_GAPS: Final = 1000
 
 
 class GroupSource(Protocol):
-    """Where published messages come from: a peer's topic, one of this node, or a neighbour in the trees."""
+    """A source of published messages: a peer's topic, a local topic, or a neighbour in a broadcast tree."""
 
     def release(self, size: int) -> None:
-        """Take ``size`` bytes of credit back."""
+        """Return ``size`` bytes of flow control credit to this source."""
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether this source has been stalled for ``wait_s``, and ``credit`` is one of the causes."""
@@ -35,7 +37,7 @@ class GroupSource(Protocol):
 
 
 class ConsumerCredit(Struct, eq=False):
-    """The credit that one agent holds of one source. It is the credit window of that agent's messages."""
+    """The flow control credit that one agent's unhandled messages from one source are using."""
 
     consumer: Consumer
     source: GroupSource | None  # None for a slow consumer, whose messages hold no credit
@@ -56,7 +58,7 @@ class ConsumerCredit(Struct, eq=False):
 
 
 class Consumer:
-    """An agent, and the published messages that it has not finished."""
+    """Tracks how many bytes of published messages one agent has received but not handled yet."""
 
     def __init__(self, agent_id: int) -> None:
         self.agent_id = agent_id
@@ -81,7 +83,7 @@ class SlowConsumers:
     def __init__(
         self, runtime: NodeRuntime, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
     ) -> None:
-        """``receivers`` counts the agents of a topic. ``missed`` gets an agent and a gap: origin, first, count."""
+        """``receivers(topic)`` counts a topic's agents. ``missed(agent_id, origin, first, count)`` reports a gap."""
         self._runtime = runtime
         self._receivers = receivers
         self._missed = missed
@@ -94,9 +96,10 @@ class SlowConsumers:
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
     ) -> ConsumerCredit | None:
-        """The credit window for an agent's next messages; None if it has no room. ``hold`` or ``skip`` must follow.
+        """Return the credit to charge an agent's next messages to, or None if the agent has no room for them.
 
-        ``urgent_bytes`` is their size if they are urgent.
+        The caller then calls ``hold``, or ``skip`` after None. ``urgent_bytes`` is the size of the messages if they are
+        urgent, and otherwise 0.
         """
         consumer = self._consumers.get(agent_id)
         if consumer is None:
@@ -110,7 +113,7 @@ class SlowConsumers:
         return ConsumerCredit(consumer, None, topic)
 
     def hold(self, credit: ConsumerCredit, size: int) -> int:
-        """Count bytes that the agent has not finished at once. Returns how many of them use the source's credit."""
+        """Charge ``size`` unhandled bytes to an agent. Returns how many of them count against the source's window."""
         consumer = credit.consumer
         source = credit.source
         if consumer not in self._holding:

@@ -73,9 +73,11 @@ logger = logging.getLogger("zmesh.publish")
 COPIED_BYTES: Final = 2048  # below this size, copying a frame is faster than creating a memoryview
 REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
-MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
-CROWDED_FEEDS: Final = 12_000  # idle feeds are evicted from here on, since a peer publishes to fewer groups at once
-# A feed without a message for so long may be evicted: no control message about it is in flight.
+# This limits the topics that a peer can make this node track. It is twice the number that a node may publish to.
+MAX_TOPICS_PER_PEER: Final = 20_000
+# Idle feeds are evicted once a peer has this many, which is more groups than it can publish to at once.
+CROWDED_FEEDS: Final = 12_000
+# A feed may be evicted after this long without messages, when no control message about it is still in flight.
 IDLE_FEED_S: Final = 2.0
 
 
@@ -168,7 +170,7 @@ class Subscriptions:
                 self._subscribe(peer, topic)
 
     def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
-        """Request what this node's observers watch. Returns events that are set when the peer has confirmed that."""
+        """Send this node's observer requests to a peer. Returns events that are set when the peer confirms them."""
         if not peer.supports_observers:
             topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
             return [self._subscribe(peer, topic).answered for topic in topics]
@@ -188,11 +190,11 @@ class Subscriptions:
         return [confirmed]
 
     def announce_observers(self) -> list[asyncio.Event]:
-        """``_announce_observers`` at all peers, without the events of peers that are away."""
+        """Send this node's observer requests to all peers. Returns the confirmation events of the live peers."""
         return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
 
     def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
-        """The agents that receive a peer's feeds. These include the observers if the peer has an earlier version."""
+        """Return the tables of agents that get a peer's messages. Observers are included for an earlier version."""
         peer = self.peers.get(node_id)
         return (self._members,) if peer is None or peer.supports_observers else (self._members, self._observers.members)
 
@@ -229,7 +231,7 @@ class Subscriptions:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
 
     def reconnected(self, node_id: str) -> None:
-        """Subscribe to patterns again: the request may be lost with the old connection, and nothing repeats it."""
+        """Renew wildcard and ``newest=True`` subscriptions, whose requests may be lost with the old connection."""
         peer = self.peers.get(node_id)
         if peer is None:
             return
@@ -287,7 +289,8 @@ class Subscriptions:
         for peer in self.peers.values():
             if is_observer and peer.supports_observers:
                 continue
-            for feed in peer.feeds.values():  # feeds for other agents, or for another pattern of this one
+            # A feed may already exist for other agents, or for another pattern that this agent has joined.
+            for feed in peer.feeds.values():
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
                     self.replays.start(feed, agent_id, last, is_new=is_new)
@@ -338,7 +341,8 @@ class Subscriptions:
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
-            return  # unsubscribed a moment ago
+            # This node unsubscribed while the frame was in flight.
+            return
         try:
             if data[0] == CONFLATED:
                 self._conflating_subscribers.receive_copy(peer.node_id, peer.incarnation, data[end:])
@@ -392,7 +396,7 @@ class Subscriptions:
                 self.receive_repairs(node_id, [body])
 
     def receive_repairs(self, node_id: str, repairs: Iterable[bytes]) -> None:
-        """Process frames that a peer sends again, to this node alone, and pages of retained messages."""
+        """Process the retransmitted frames and the pages of retained messages that a peer has sent over its link."""
         peer = self.peers.get(node_id)
         if peer is not None:
             for data in repairs:
@@ -443,7 +447,7 @@ class Subscriptions:
         self._report(feed, now)
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
-        """Subscribe to a group that a publisher has named, if an agent here receives it by a pattern."""
+        """Subscribe to a group that a publisher has announced, if it matches a local agent's wildcard pattern."""
         if len(peer.feeds) >= CROWDED_FEEDS:
             self._forget_idle(peer)
         if len(peer.feeds) >= MAX_TOPICS_PER_PEER:
@@ -457,7 +461,7 @@ class Subscriptions:
             return None
 
     def _forget_idle(self, peer: PeerSubscription) -> None:
-        """Forget groups without new messages. The publisher names them again when it publishes to them."""
+        """Evict idle feeds that only a wildcard needs. The publisher announces a group again when it next uses it."""
         now = self._runtime.clock()
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         joined.update(self._observers.members.topics)
@@ -550,7 +554,8 @@ class Subscriptions:
         now = self._runtime.clock()
         for feed in unreported:
             if not feed.is_subscribed:
-                continue  # a POSITION would subscribe again
+                # The publisher would treat a position report as a new subscription.
+                continue
             if position := feed.subscriber.take_position():
                 self._send_control(feed, POSITION, position)
             else:
@@ -572,8 +577,10 @@ class Subscriptions:
 # A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
 # first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
 
-ASK_AGAIN: Final = Backoff(0.2, 2.0)  # for repeating an unconfirmed subscription
-GROUPS_FIRST_S: Final = 1.0  # limits the wait for confirmations, which a peer with too many topics never sends
+# An unconfirmed subscription is retried with this backoff.
+ASK_AGAIN: Final = Backoff(0.2, 2.0)
+# After this long, subscribe to broadcasts anyway: a peer with too many topics never confirms the groups.
+GROUPS_FIRST_S: Final = 1.0
 
 
 class _Unanswered(Struct):
@@ -625,7 +632,7 @@ class PeerSubscription:
         self.move(address)
 
     def move(self, address: PeerAddress | None) -> None:
-        """Use the address of a peer that is back, or has moved. Feeds continue, and what they missed is repaired."""
+        """Connect to a peer's current address. Subscriptions keep their positions, and missed messages are resent."""
         self.is_away = False
         self._runtime.timers.wake()
         if address is None or address == self.address:
@@ -659,7 +666,7 @@ class PeerSubscription:
             feed.answered.set()
 
     def topic_for(self, topic: bytes) -> bytes:
-        """The topic to subscribe to at this peer. An earlier version has none for the newest messages."""
+        """Return the topic to subscribe to: the ordinary one, if the peer does not support ``newest=True``."""
         return topic if topic[0] != CONFLATED or self.supports_conflation else topic_of(group_of(topic))
 
     def subscribe(self, topic: bytes) -> TopicFeed:
@@ -724,12 +731,15 @@ class PeerSubscription:
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
     def ask_again(self) -> None:
-        """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""
+        """Retry all subscriptions until the peer confirms them. The confirmations also reveal missed messages."""
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
-        """Delay the subscription to broadcasts, as for a group, until the returned event is set."""
+        """Return an event to set when the peer has this node's observer requests.
+
+        Broadcasts are subscribed after it.
+        """
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
 
@@ -760,7 +770,7 @@ class PeerSubscription:
 
 
 class TopicFeed:
-    """One topic, as one incarnation of a peer publishes it.
+    """This node's subscription to one topic of one peer. It ends when the peer gets a new incarnation.
 
     The feed is also the credit window of its messages. While handlers hold too many bytes, it reports no position,
     which makes the publisher wait.
@@ -816,7 +826,7 @@ class TopicFeed:
         return self.is_confirmed and not self.replays and self.subscriber.is_settled
 
     def release(self, size: int) -> None:
-        """Take back ``size`` bytes that handlers or queues have finished with."""
+        """Release the flow control credit for ``size`` bytes of messages that agents have finished with."""
         self.subscriber.released(self._clock(), size)
         if not self.subscriber.is_full:
             self._full_since = inf
@@ -833,7 +843,10 @@ class TopicFeed:
             self._full_since = self._clock()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the publisher has waited for ``wait_s``, and ``credit`` is old and at least half the average size."""
+        """Whether the publisher has been blocked for ``wait_s``, and the agent that holds ``credit`` is a cause.
+
+        The agent must hold at least half as much as the average agent, and have been behind for half of ``wait_s``.
+        """
         is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
         return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
 
@@ -842,7 +855,7 @@ class TopicFeed:
 
 
 class RetainedReplays:
-    """The unfinished replays of this node."""
+    """The transfers of retained messages to this node's late-joining agents that are in progress."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
@@ -867,7 +880,7 @@ class RetainedReplays:
         self._advance(replay, self._runtime.clock())
 
     def begin(self, feed: TopicFeed) -> None:
-        """Start the replays of a feed that is confirmed, so that the number of its first live message is known."""
+        """Start fetching retained messages, now that the publisher has confirmed where the live messages begin."""
         for replay in list(feed.replays.values()):
             replay.begin()
             self._advance(replay, self._runtime.clock())
@@ -948,10 +961,11 @@ class RetainedReplay:
         self._mailboxes = mailboxes
         self._origin = Origin(feed.node_id, feed.origin.id_prefix, feed.origin.group, is_retained=True)
         self._is_new = is_new
-        self._deferred: dict[int, Batch] = {}  # live messages, by the number that each batch begins with
+        # The live messages that are held back are keyed by the first message number of each batch.
+        self._deferred: dict[int, Batch] = {}
 
     def take_live(self, batch: Batch, first: int) -> int:
-        """Hold back live messages, or deliver them. ``first`` is their first number. Returns how many are held."""
+        """Defer live messages, numbered from ``first``, until the replay is done. Returns how many are unhandled."""
         if self.done.is_set():
             self._end_at(first)
             return self._deliver(batch, first)
@@ -984,7 +998,7 @@ class RetainedReplay:
                 self.machine.held_bytes += held * batch.credit_bytes
 
     def release(self, size: int) -> None:
-        """Take back ``size`` bytes of retained messages that a handler or a queue has finished with."""
+        """Release the credit for ``size`` bytes of retained messages that the agent has finished with."""
         self.machine.released(size)
 
     def ask(self, now: float) -> None:
@@ -998,7 +1012,8 @@ class RetainedReplay:
     def deliver_deferred(self) -> None:
         """Deliver the live messages that were held back. Called from the loop, never from a task."""
         if self.feed.replays.get(self.agent_id) is not self:
-            return  # dropped a moment ago
+            # The replay was dropped after this callback was scheduled.
+            return
         self.done.set()
         deferred = self._deferred
         self._deferred = {}

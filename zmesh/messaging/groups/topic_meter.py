@@ -22,7 +22,7 @@ class TopicMeter:
         self.agents: list[int] = []
         self.last_at = self._period_end = -inf
         self._bytes = 0
-        # The time and both totals at the start of a period.
+        # Each tuple has the time, the message total and the byte total at the start of a period.
         self._current = self._previous = (0.0, 0, 0)
 
     def add(self, now: float, messages: int, size: int, record_groups: Iterable[TopicRecordGroup]) -> None:

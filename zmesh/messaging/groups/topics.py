@@ -1,4 +1,4 @@
-"""A group, or the broadcast, as this node publishes it: from a numbered message to a frame on the wire.
+"""The sending side of one group or of broadcasts: numbers the messages, and batches them into frames.
 
 ``PublishedTopic.append`` numbers a message. Once per tick of the event loop, ``TopicFlusher`` has every topic with new
 messages send them as one frame. A frame goes to the publish socket, which copies it to all subscribers. It goes over
@@ -96,7 +96,8 @@ MANY_TOPICS: Final = 8
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
-URGENT_FRAME_BYTES: Final = 1024  # each urgent frame uses at least this much of the reserve, to limit their number
+# Each urgent frame counts as at least this size against the extra credit for urgent messages, to limit their number.
+URGENT_FRAME_BYTES: Final = 1024
 
 
 class FlushBatch:
@@ -108,11 +109,12 @@ class FlushBatch:
         self._links = links
         self.now = runtime.clock()
         self.timestamp = runtime.wall_ms()
-        self.frames: dict[str, list[bytes]] = {}  # by node
+        # The frames are keyed by the subscribing node's id.
+        self.frames: dict[str, list[bytes]] = {}
         self.room_bytes = MAX_NUMBER  # the room left on the most congested link
 
     def open(self, node_id: str) -> bool:
-        """Begin to gather for a node. Returns False if it is not connected, or its link is congested."""
+        """Start collecting frames for a node. Returns False if it is not connected, or its link is congested."""
         link = self._links.by_node.get(node_id)
         if link is None or not link.is_reachable or (room := link.room_for_repairs()) <= 0:
             return False
@@ -175,12 +177,13 @@ class TopicParts(Struct, frozen=True):
     conflating_publisher: ConflatingPublisher
     observers: ObserverFeeds
     flusher: TopicFlusher
-    behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to check
+    # This maps each topic that may have unacknowledged messages to the time of its next check.
+    behind: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
 
 
 class PublishedTopic(SendQueue):
-    """A group, or the broadcast, as this node publishes it. Numbers its messages, and sends them in batches.
+    """The sending side of one group, or of broadcasts. It numbers the messages, and sends them in batches.
 
     This is the I/O driver of ``TopicPublisher`` (``protocol/topics.py``), which holds each frame until all subscribers
     have reported it. Each frame also goes to the local members, the retention and the conflation buffers. Publishing
@@ -219,8 +222,10 @@ class PublishedTopic(SendQueue):
         self.meter = TopicMeter()
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
-        self.retained: RetainedStore | None = None  # for agents that join late
-        self.sender = -1  # the agent of the last record group, if plain messages can be added to its payloads
+        # If the group has a retention, this keeps its latest messages for agents that join later.
+        self.retained: RetainedStore | None = None
+        # ``append_plain`` may add this agent's messages directly to ``_payloads``. It is -1 if no agent qualifies.
+        self.sender = -1
         self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
@@ -230,15 +235,17 @@ class PublishedTopic(SendQueue):
         self._options: BroadcastOptions | None = None  # set only for a frame with a single message
         self._trace: TraceHeaders | None = None  # applies to the last record group, like the encoding
         self._encoding = BYTES
-        self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
+        # These are the numbers of the last frame with at least HIGH priority, and of the last CRITICAL frame.
+        self._last_urgent = (0, 0)
         self._overdrawn_bytes = 0  # the bytes of urgent frames that were sent since the credit ran out
         self._next = past.next_record  # the number of the next message
-        self._undelivered: list[PublishedMessages] = []  # sent, and not handed to this node's own agents yet
+        # These frames were sent to other nodes, but have not been delivered to local agents yet.
+        self._undelivered: list[PublishedMessages] = []
         self._held_here_bytes = 0
         self._receipts = AckWaiters(runtime.loop)
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
-        """``append`` for a small message without a key, of normal priority. This is the hot path."""
+        """Add a small message of normal priority without a key to the next frame. This is ``append``'s fast path."""
         if self.sender == from_agent and encoding is self._encoding:
             self._payloads.append(payload)
         elif self._record_groups or type(encoding) is not Encoding:
@@ -261,7 +268,7 @@ class PublishedTopic(SendQueue):
         return Receipt(self, number)
 
     def end_plain(self) -> None:
-        """Keep the next message off the hot path."""
+        """Disable the fast path for the next message, so that the checks for a new sender run again."""
         self.sender = -1
 
     def append(
@@ -367,9 +374,10 @@ class PublishedTopic(SendQueue):
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
     def flush_into(self, batch: FlushBatch) -> bool:
-        """Send a small, ordinary frame over the links, with those of other topics. False if ``end_tick`` is due.
+        """Add the pending frame to a batch of many topics. Returns False if the caller must still call ``end_tick``.
 
-        This is ``_send`` for the usual case: a program with a name for each sensor has a frame for each message.
+        This is a fast version of ``_send`` for small frames. It matters to programs with many topics, such as one per
+        sensor, where each frame has only one message.
         """
         record_groups = self._record_groups
         machine = self.machine
@@ -389,7 +397,7 @@ class PublishedTopic(SendQueue):
         if group is None or not machine.was_published_to:
             return False
         for node_id, subscriber in machine.subscribers.items():
-            # Only the publish socket limits what waits for a subscriber that is no longer waited for.
+            # A lagging subscriber has no flow control, so it needs the PUB socket, whose queue is bounded.
             if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
                 return False
         self._record_groups = []
@@ -439,7 +447,8 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        if self._receipts.waiting or (self._ticket and self.waiters):  # without a ticket, no sender has ever waited
+        # ``_ticket`` is 0 if no sender has ever had to wait, which is cheaper to check than ``waiters``.
+        if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
@@ -546,7 +555,7 @@ class PublishedTopic(SendQueue):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
 
     def _push(self, count: int, data: bytes) -> None:
-        """Send a frame by other means than the publish socket, if the topic has any."""
+        """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
 
     @property
     def is_idle(self) -> bool:
@@ -562,7 +571,7 @@ class PublishedTopic(SendQueue):
         return self.origin.group is not None and matches(pattern, self.origin.group)
 
     def enlist(self, node_id: str) -> None:
-        """Make a subscriber of a node whose pattern matches this topic, and tell it that the topic exists."""
+        """Subscribe a node whose wildcard pattern matches this topic, and announce the topic to that node."""
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
@@ -600,7 +609,7 @@ class PublishedTopic(SendQueue):
                         self._parts.large.send_repair(effect.node_id, self.topic, frame, priority)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """The repairs for a subscriber that lacks everything from ``position`` on."""
+        """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
         return self.machine.receive_repair_request(now, node_id, position)
 
     # -- retained messages ---------------------------------------------------------------------------------------------
@@ -618,7 +627,7 @@ class PublishedTopic(SendQueue):
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
 
     def send_retained(self, node_id: str, control: TopicControl) -> None:
-        """Answer REPLAY or REPLAY_MORE; with a page without records if nothing is retained."""
+        """Answer a REPLAY or REPLAY_MORE request with a page of retained messages, which may be empty."""
         end = self.machine.next_record
         retained = self.retained
         last = control.position if control.kind is TopicControlKind.REPLAY else 0
@@ -655,7 +664,7 @@ class PublishedTopic(SendQueue):
     # -- backpressure and receipts -------------------------------------------------------------------------------------
 
     def release(self, size: int) -> None:
-        """Take back ``size`` bytes that agents of this node have finished with."""
+        """Release the flow control credit for ``size`` bytes that local agents have finished with."""
         self._held_here_bytes -= size
         self.update_room()
 
@@ -677,7 +686,10 @@ class PublishedTopic(SendQueue):
 
     @property
     def _credit(self) -> int:
-        """The bytes that may be sent. Only urgent frames make this negative, so large messages spare their reserve."""
+        """The number of bytes that flow control allows to be sent now.
+
+        Only urgent frames make this negative, so a large ordinary message cannot use up the reserve for urgent ones.
+        """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
         if room <= 0 or room_here <= 0:
@@ -686,7 +698,7 @@ class PublishedTopic(SendQueue):
         return room if room < room_here else room_here
 
     def credit_wanted(self) -> None:
-        """Do nothing: subscribers report their positions unasked, and the machine's timer reminds them."""
+        """Do nothing. Subscribers grant credit by reporting their positions, and a timer reminds those that do not."""
 
     @property
     def acked(self) -> int:
@@ -728,7 +740,7 @@ class PublishedTopic(SendQueue):
 
 
 class BroadcastTopic(PublishedTopic):
-    """The broadcast. In a wide mesh it is also forwarded along trees, under the same numbers."""
+    """The topic that all agents receive. In a large mesh, its frames are also forwarded along spanning trees."""
 
     __slots__ = ("_trees",)
 
@@ -742,7 +754,8 @@ class BroadcastTopic(PublishedTopic):
 
     @property
     def _burst_bytes(self) -> int:
-        return FRAME_BYTES if self._trees.is_on else super()._burst_bytes  # each hop of a tree waits for a whole frame
+        # Frames stay small on the trees, because each hop receives a whole frame before forwarding it.
+        return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
 
     def _push(self, count: int, data: bytes) -> None:
         self._trees.publish(count, data)
@@ -753,7 +766,7 @@ class BroadcastTopic(PublishedTopic):
         return min(self.machine.acked, self._trees.delivered)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """Repair from the frames that the trees hold, if possible, for a node that has just left the trees."""
+        """Retransmit from the trees' buffer if possible, for a node that has just switched from trees to PUB/SUB."""
         effects = super().repair(now, node_id, position)
         held = self._trees.held_from(position)
         return effects if held is None else (SendRepair(node_id, tuple(held)),)
@@ -768,10 +781,11 @@ class PatternSubscribers:
 
     def __init__(self) -> None:
         self._index: WildcardIndex[str] = WildcardIndex()
-        self._patterns: dict[str, dict[str, None]] = {}  # by node
+        # This maps each node's id to the ordered set of its patterns.
+        self._patterns: dict[str, dict[str, None]] = {}
 
     def add(self, node_id: str, pattern: str) -> bool:
-        """Returns False if the node has too many patterns."""
+        """Subscribe a node to a pattern. Returns False if the node already has too many patterns."""
         patterns = self._patterns.setdefault(node_id, {})
         if pattern not in patterns and len(patterns) >= MAX_PATTERNS_PER_NODE:
             return False
@@ -790,7 +804,7 @@ class PatternSubscribers:
             self._index.discard(pattern, node_id)
 
     def all(self) -> list[tuple[str, str]]:
-        """Each node with each of its patterns."""
+        """Return all wildcard subscriptions as (node id, pattern) pairs."""
         return [(node_id, pattern) for node_id, patterns in self._patterns.items() for pattern in patterns]
 
     def matching(self, group: str) -> list[str]:

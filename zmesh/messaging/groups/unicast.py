@@ -122,7 +122,7 @@ class UnicastChannel:
 class LargeMessages:
     """Sends frames and retained pages that are too large for the publish socket, to each subscriber over its link.
 
-    It also sends the repairs that a congested link cannot take at once.
+    It also sends the retransmissions that do not fit into a congested link's next frame.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:

@@ -19,8 +19,10 @@ from zmesh.functions.values.recording.set_order import record_set_orders, restor
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
-JOB_DEFAULTS: Final = "defaults"  # the key of the ``FilledDefaults``, under the job's data prefix
-SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
+# The ``FilledDefaults`` of a job are stored under this key, relative to the job's data prefix.
+JOB_DEFAULTS: Final = "defaults"
+# Values of these types have no fields that decoding could fill with defaults.
+SCALARS: Final = (str, bytes, int, float, bool, type(None))
 
 
 class FilledDefaults(msgspec.Struct, array_like=True):
@@ -35,7 +37,8 @@ class FilledDefaults(msgspec.Struct, array_like=True):
 class Arguments(NamedTuple):
     values: dict[str, Any]
     completion: bytes | None = None  # the new value of ``JOB_DEFAULTS``, or None if it is unchanged
-    is_volatile: bool = False  # the defaults differ each time, so they must be stored before the function starts
+    # This is true for defaults such as random ids, which must be stored before the function starts.
+    is_volatile: bool = False
 
 
 def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:

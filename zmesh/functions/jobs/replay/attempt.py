@@ -64,13 +64,15 @@ class AttemptContext:
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
         self.busy_replays = 0  # the number of scopes whose replay is advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time
-        self.answer_wakeup = asyncio.Event()  # an answer may have arrived
-        self._wakeups_ms: dict[int, int] = {}  # how many open sleeps end at each time
-        self._wakeup_heap: list[int] = []  # the same times, and some that have ended
+        # This event is set when an answer to the job's question may have arrived.
+        self.answer_wakeup = asyncio.Event()
+        # The dict counts the sleeps in progress by their end time. The heap has the same times, and is pruned lazily.
+        self._wakeups_ms: dict[int, int] = {}
+        self._wakeup_heap: list[int] = []
         self._obstacles: dict[object, str] = {}
 
     def close(self) -> None:
-        """The attempt is over. Its parts drop their callbacks, so that it is freed without the garbage collector."""
+        """Drop the components' callbacks, so that the finished attempt is freed without the garbage collector."""
         self.slot.close()
         self.claim.close()
         self.journal.close()

@@ -54,8 +54,10 @@ class Claim:
     ) -> None:
         self.job_id = job_id
         self.record = record  # may have changes that are not stored yet
-        self.revision = revision  # the revision of the open key, which fences all writes
-        self.is_settled = False  # the claim has ended in the store
+        # Every write requires the job's open key to have this revision, which acts as a fencing token.
+        self.revision = revision
+        # This becomes true once the worker has finished the job, released it, or lost it to another worker.
+        self.is_settled = False
         self.is_cancelled = False
         self.store_error: NetworkError | None = None  # an error, such as a refusal, that stops the whole worker
         self._store = store
@@ -67,7 +69,8 @@ class Claim:
         self._status_key = store.keys.status + job_id
         self._stored_record = record
         self._stored_revision = revision
-        self._disk_obstacle = ""  # the reason while the current write is waiting for disk space
+        # While a write is waiting for disk space, the job's status shows this message.
+        self._disk_obstacle = ""
 
     def update(self, **fields: Any) -> None:
         """Change the record. The next write stores it."""
@@ -97,7 +100,7 @@ class Claim:
                 self._on_cancel()
 
     def close(self) -> None:
-        """The function is over, so a cancellation has nothing to interrupt."""
+        """Drop the cancellation callback, which has nothing to interrupt once the job's function has ended."""
         self._on_cancel = None
 
     def note_lost(self) -> None:
@@ -107,7 +110,7 @@ class Claim:
     # -- while the function runs ---------------------------------------------------------------------------------------
 
     async def write(self, *writes: Operation) -> bool:
-        """Make writes, with the status if that has changed. Raises ``CancelledError`` if the attempt is over.
+        """Commit ``writes``, and the job's status if it has changed. Raises ``CancelledError`` if the attempt is over.
 
         Returns False, and has written nothing, if the job has been cancelled meanwhile.
 
@@ -154,12 +157,12 @@ class Claim:
         return False
 
     def require_format_5(self) -> None:
-        """Hide the job from workers of the formats 3 and 4, with the next write."""
+        """Raise the job's storage format to at least 5 with the next write, so that older workers skip the job."""
         if self.record.format < FORMAT_5:
             self.update(format=FORMAT_5)
 
     async def stop_on_error(self, request: Awaitable[T]) -> T:
-        """Await a request to the store. Its error must not reach the job's code."""
+        """Await a store request. If it fails, stop the attempt, so that the job's code never sees the error."""
         try:
             return await request
         except NetworkError as error:
@@ -178,7 +181,7 @@ class Claim:
         await self.settle(*self._open_writes(record), *writes)
 
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
-        """Leave the job to another worker, also if only its cleanup remains."""
+        """Release the job to another worker. A cancelled job is released too, so that its cleanup code can run."""
         cleanup = replace(record, state=JobState.CANCELLED)
         await self._settle((*self._open_writes(record), *writes), Put(self._open_key, write_open_record(cleanup)))
 
@@ -226,7 +229,7 @@ class Claim:
             first_error = error
 
         async def write() -> TxnDone:
-            # A fence that has moved fails anyway. Without its writes, the transaction also fits on a full disk.
+            # An outdated transaction will fail its revision check. Omit its writes, so that a full disk accepts it.
             is_outdated = self.is_settled or self.revision != revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
@@ -238,7 +241,7 @@ class Claim:
             self._disk_obstacle = ""
 
     async def _on_full_disk(self, error: MinorityPartition) -> None:
-        """Put the reason into the status, which is small enough to fit."""
+        """Report in the job's status that the disk is full. This small write can succeed where a large one cannot."""
         if self.is_cancelled:
             return
         reason = f"the job is waiting for space to store a step or its result: {error}"

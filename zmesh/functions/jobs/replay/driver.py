@@ -34,10 +34,13 @@ from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
-PATIENCE_S: Final = 3.0  # how much longer than in the recorded run the code may take to reach its next operation
+# During a replay, the code may take this much longer than in the recorded run to reach its next operation.
+PATIENCE_S: Final = 3.0
 IDLE_CHECK_S: Final = 0.05  # the interval at which the driver checks whether all tasks are idle
-MAX_GAP_S: Final = 300.0  # caps the recorded time between two events, for which a replay waits
-TIMER_SLACK_US: Final = 100_000  # tolerates a timer that seems to be due after an event that it has caused
+# A replay waits for the code as long as the recorded run took between two events, up to this limit.
+MAX_GAP_S: Final = 300.0
+# Recorded times are imprecise, so a timer that is due this long after an event may still have caused the event.
+TIMER_SLACK_US: Final = 100_000
 MAX_TIMERS: Final = 1000  # limits the timers that a replay fires between two events, in case the code polls
 EVENTS_PER_PAUSE: Final = 200  # a long replay pauses this often, or the simulator would report a busy loop
 
@@ -49,15 +52,16 @@ class Driver:
     one transaction, then delivered within one iteration of the event loop, and then the code gets time to react. A
     replay delivers the same turns in the same way, so ``gather``, ``wait`` and ``as_completed`` decide as they did.
 
-    An operation that waits here is *matched* with a recorded outcome, *finished* with a new one, or *held*. One without
-    a recorded outcome is held until the replay has ended: it was either interrupted, or is new. If the replay cannot
-    end, because the code does not ask for what is recorded, the code has diverged.
+    A waiting operation is in one of three states. It is *matched* if the history has its outcome, and *finished* if it
+    has just produced a new outcome. Otherwise it is new or was interrupted, and is *held* until the replay has ended.
+    If the replay cannot end, because the code does not start the recorded operations, the code has diverged.
 
     One task does all of this, and only while there is something to deliver.
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
-        self.open: dict[object, None] = {}  # all operations and other waits of the scope
+        # This ordered set has everything that the scope's code is awaiting: its operations, and unrecorded waits.
+        self.open: dict[object, None] = {}
         self.running = 0  # the number of operations that are executing
         self.finished: deque[JobOperation] = deque()
         self._attempt = attempt
@@ -70,18 +74,24 @@ class Driver:
         self._tasks = tasks
 
         self._begun: set[Try] = set()  # the recorded operations that the code has begun
-        self._matched: dict[str, JobOperation] = {}  # by the key of their entries
-        # This heap has the matched operations whose entries have no place in the replay order.
+        # These operations are waiting for their recorded outcomes. The dict is keyed by ``Entry.key``.
+        self._matched: dict[str, JobOperation] = {}
+        # This heap has the operations whose recorded outcomes need not wait for their turn (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        self._unnamed: dict[JobOperation, None] = {}  # held operations that may be recorded under another origin
+        # These held operations have no name yet: they may be recorded for another task, or with other arguments.
+        self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
         self._task: asyncio.Task[None] | None = None
-        self._activity = asyncio.Event()  # something has begun, finished or was abandoned
-        self._is_settled = False  # the code has had its time to react
-        self._deadline: float | None = None  # set when the driver first waits for the current event
-        self._departure = NEVER  # the first event that the code has not followed
+        # This event is set when an operation begins, finishes or is abandoned.
+        self._activity = asyncio.Event()
+        # This is true once the job's code has had enough loop iterations to react to the last outcome.
+        self._is_settled = False
+        # The code should reproduce the current event by this loop time. It is None until the driver has to wait.
+        self._deadline: float | None = None
+        # This is the position of the first recorded event that the job's code has failed to reproduce.
+        self._departure = NEVER
 
         if self._history.events:
             self._clock.begin_replay(
@@ -124,7 +134,7 @@ class Driver:
         return self._journal.legacy.has_step(operation.title[:MAX_LABEL_CHARS])
 
     async def park(self, operation: JobOperation) -> None:
-        """Wait for the driver, which takes over the operation's hold on the slot until ``_unpark``."""
+        """Suspend an operation until ``_unpark`` resumes it. Meanwhile it does not hold the concurrency slot."""
         operation.future = self._lifecycle.loop.create_future()
         self.wake()
         self._slot.release()
@@ -135,7 +145,7 @@ class Driver:
                 self._slot.hold()
 
     def _unpark(self, operation: JobOperation) -> bool:
-        """Returns False if the code has just abandoned the operation."""
+        """Resume an operation that waits in ``park``. Returns False if the job's code has just cancelled it."""
         if operation.future.done():
             return False
         self._slot.hold()
@@ -144,7 +154,7 @@ class Driver:
         return True
 
     def forget(self, operation: JobOperation) -> bool:
-        """The code has abandoned an operation. Returns whether it was waiting for a recorded outcome."""
+        """Drop an operation that the code no longer awaits. Returns whether it was waiting for a recorded outcome."""
         self._held.pop(operation, None)
         self._unnamed.pop(operation, None)
         if self._task is not None:
@@ -159,7 +169,7 @@ class Driver:
         return True
 
     def note_begin(self, entry: Entry) -> None:
-        """The code has begun the operation of an entry."""
+        """Note that the job's code has started the operation that ``entry`` records."""
         self._begun.add(entry.of_try)
         self._clock.note_begin(entry.began[1])
 
@@ -223,7 +233,7 @@ class Driver:
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """Let the code react, unless only one operation is open, whose outcome cannot overtake another."""
+        """Let the job's code react, if another open operation, timer or thread could race with an outcome."""
         if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
@@ -248,7 +258,8 @@ class Driver:
         operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
-        can_wait = True  # a replay would get the same outcomes without the entries
+        # The write can be deferred if a replay would get the same outcomes without these entries.
+        can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation = self.finished[0]
             entry = operation.entry
@@ -274,7 +285,8 @@ class Driver:
         else:
             group = self._journal.add(*writes, is_outcome=True)
             await self._journal.flush()
-            if group.is_dropped:  # the cancellation comes first
+            # If the job was cancelled before the outcomes were stored, it must see the cancellation first.
+            if group.is_dropped:
                 self.finished.extendleft(reversed(operations))
                 return
             self._attempt.release_isolation()
@@ -290,13 +302,13 @@ class Driver:
         await self._settle_if_concurrent()
 
     def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
-        """Whether a restart would lose a step of any scope, except one that resumes from its own operations."""
+        """Whether a restart now would repeat a running step. Steps with recorded nested operations do not count."""
         others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
         steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
         return not all(self._journal.entries_of(step.scope_id) for step in steps)
 
     def _release_held(self) -> bool:
-        """Let the held operations run that need not wait any longer. Returns whether there was one."""
+        """Start the held operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required or not self._held:
             return False
         released = [operation for operation in self._held if not self.must_hold(operation)]
@@ -319,7 +331,7 @@ class Driver:
         await self._settle_if_concurrent()
 
     async def _follow(self, event: ReplayEvent) -> None:
-        """Replay one event. If the code does not get there, skip it or depart from the history."""
+        """Replay one event. If the job's code does not reproduce it, skip the event or handle the divergence."""
         events = self._history.events
         time_us = event.position[1]
         if event.action is Action.RESTART:
@@ -363,7 +375,10 @@ class Driver:
         return event.action is Action.DELIVER or entry.key not in self._matched
 
     async def _reach(self, event: ReplayEvent) -> bool:
-        """Wait for the code to begin or abandon an operation. Returns False if the driver must look again first."""
+        """Wait for the job's code to begin or abandon an operation, as ``event`` records.
+
+        Returns False if the replay cannot move past the event yet, so that the caller must check the state again.
+        """
         time_us = event.position[1]
         if self._has_reached(event):
             return True
@@ -383,7 +398,7 @@ class Driver:
         return await self._wait_or_skip(event)
 
     async def _wait_or_skip(self, event: ReplayEvent) -> bool:
-        """The code has had its time to react, and has not reached an event. Returns True if the replay skips that."""
+        """Wait longer for an event that the job's code has not reproduced. Returns True if the event is skipped."""
         if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
             return False
         is_skipping = self._departure != NEVER and bool(self._matched)
@@ -405,7 +420,10 @@ class Driver:
         return True
 
     def _expected_s(self, time_us: int) -> float:
-        """How long the code may need to get to an event. It needs no time if it waits for a timer that is held back."""
+        """Estimate how many seconds the job's code needs to reach the recorded time ``time_us``.
+
+        The result is 0 if the code is blocked on timers that only the replay can fire, because waiting would not help.
+        """
         clock = self._clock
         is_held_back = clock.is_exact and clock.has_pending and self._tasks.is_idle
         if is_held_back and all(wakeup.can_fire and not wakeup.is_alone for wakeup in clock.pending()):
@@ -420,7 +438,7 @@ class Driver:
             await self._settle()
 
     async def _wait_for_code(self, expected_s: float) -> bool:
-        """Wait until the code does something. Returns False if it only waits for the replay, and so never will."""
+        """Wait for the job's code to make progress. Returns False on a timeout: the code is blocked on the replay."""
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
@@ -444,7 +462,7 @@ class Driver:
         return self._activity.is_set()
 
     async def _wait_for_activity(self) -> None:
-        """Unnamed operations also wait for all tasks to become idle, for which asyncio has no event."""
+        """Wait for the activity event. While operations have no name, also poll for all tasks to become idle."""
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
         while not self._activity.is_set():
@@ -477,7 +495,7 @@ class Driver:
                 self._queue_unordered(operation, entry)
 
     def end_replay(self) -> None:
-        """Continue after the last entry. Undelivered entries stay available, but lose their order."""
+        """End the replay. Outcomes that it has not delivered remain available to the job's code, in any order."""
         history = self._history
         if history.events or not self._clock.is_replaying:
             self._clock.restart_at(history.end[1])
@@ -488,7 +506,7 @@ class Driver:
         self._recorder.turn = max(self._recorder.turn, history.end[0])
 
     async def _depart(self) -> None:
-        """Handle code that has left its history: run the held operations if that is safe, or block the job."""
+        """Handle a divergence from the history: run the held operations if that is safe, or block the job."""
         self.end_replay()
         for operation in self._matched.values():  # the recorded run abandoned these, but this run awaits them
             if operation.entry is not None:
@@ -518,7 +536,7 @@ class Driver:
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
 
     async def _replay_wakeups(self, group: WakeupGroup) -> bool:
-        """Fire recorded wakeups, once the code has asked for them. Returns False if the driver must look again."""
+        """Fire a recorded group of timers and thread completions. Returns False if the group is not finished yet."""
         clock = self._clock
         await self._settle()
         if not clock.is_exact:
@@ -559,7 +577,7 @@ class Driver:
         return list(found)
 
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Take the next wakeup of a group that has recorded only counts, and decrement its count."""
+        """Pick the next wakeup to fire from a group that stores counts but no order, and decrement its count."""
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
         if wakeup is None:
@@ -576,7 +594,7 @@ class Driver:
     # -- naming operations that have another origin than before --------------------------------------------------------
 
     async def _name_remaining(self) -> None:
-        """After the last event, match the unnamed operations with unordered entries, and start the rest as new."""
+        """Resolve the operations that have no name after the replay: match leftover entries, or run them as new."""
         self._is_settled = False
         await self._settle()
         has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
@@ -596,7 +614,8 @@ class Driver:
             recorded_arguments = {origin.arguments for origin in unclaimed.values()}
             changed = [origin for origin in reversed(waiting) if origin.arguments not in recorded_arguments]
             if entry is None and namesakes.is_stable and not self._history.required:
-                changed = []  # after a retry, the tasks of a pool take other items
+                # After a retry, the tasks of a pool may take different items, so these calls count as new.
+                changed = []
             for name, recorded in unclaimed.items():
                 if entry is None or name.text == entry.name:
                     origin = self._matching_origin(recorded, list(reversed(waiting)), changed)
@@ -625,7 +644,7 @@ class Driver:
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     async def _await_cancel(self) -> None:
-        """The job is cancelled, and this scope has replayed all that it had done."""
+        """Cancel the job now that this scope's replay has ended. A step's scope waits for the job's scope to do it."""
         if self._recorder.id:
             self._resume_steps()
             self._attempt.busy_replays -= 1
@@ -644,7 +663,7 @@ class Driver:
         await self._cancel()
 
     async def _cancel(self) -> None:
-        """Raise ``CancelledError`` in the job, once its interrupted steps have got as far as they were."""
+        """Raise ``CancelledError`` in the job, after its interrupted steps have replayed their nested operations."""
         is_resuming = self._resume_steps()
         while is_resuming:
             await asyncio.sleep(0.001)
@@ -654,7 +673,7 @@ class Driver:
         await self._settle()
 
     def _resume_steps(self) -> bool:
-        """Start the held steps that have steps of their own, since they may have cleanup of their own."""
+        """Start the held steps that have nested history, so that they can clean up. Returns whether there were any."""
         resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
         self._release(resumed)
         return bool(resumed)

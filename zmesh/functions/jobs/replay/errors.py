@@ -33,7 +33,7 @@ MAX_ARGS: Final = 64  # an exception with more arguments is recorded with its me
 MAX_PRINTED_MEMBERS: Final = 15  # a Python traceback shows this many members of an exception group
 MAX_NAMES: Final = 256  # limits the attribute names that are kept for a value that cannot be recorded
 
-# The special methods that reveal something about a value. Python looks them up on the class.
+# Calling one of these special methods counts as using a ``Placeholder``. They bypass ``__getattribute__``.
 _OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
 _USES: Final = (
     *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
@@ -78,7 +78,10 @@ class Placeholder:
         self._on_use = on_use
 
     def __getattribute__(self, name: str) -> NoReturn:
-        """Treat access as use, also by ``isinstance``. Missing attributes are exempt, since tracebacks probe them."""
+        """Report attribute access, including ``isinstance``, as a use of the unrecorded value.
+
+        Attributes that the original value lacked only raise ``AttributeError``, because tracebacks probe for them.
+        """
         names = _part_of(self).names
         if name.startswith("__"):
             is_missing = name not in ("__class__", "__dict__")
@@ -123,7 +126,7 @@ def record_error(error: BaseException) -> bytes:
 def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
     """Rebuild the exception of the step ``function``. ``on_missing`` is called if the job uses a ``Placeholder``.
 
-    Raises ``TypeError`` if the exception cannot have its class.
+    Raises ``TypeError`` if the exception cannot be rebuilt with its original class.
     """
     return _Rebuilder(function, on_missing).rebuild(msgspec.msgpack.decode(data, type=RecordedError))
 
@@ -219,7 +222,7 @@ class _Rebuilder:
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing
-        # This is set once the exception is complete. An earlier use of a placeholder is not by the job's code.
+        # This is set once the exception is rebuilt. Until then, using a placeholder does not block the job.
         self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:
@@ -245,7 +248,7 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Replace a missing class that no ``except`` can name: a class private to the step, or that of a cause."""
+        """Create a stand-in for a missing class that the job cannot catch: a step's local class, or a cause's."""
         bases: list[type[Exception]] = []
         for name in classes:
             kind = find_class(name, self._function)
@@ -272,7 +275,8 @@ class _Rebuilder:
     def _fill(self, error: Exception, recorded: RecordedError, has_class: bool) -> Exception:
         hints = attribute_hints(type(error))
         for key, part in recorded.attributes.items():
-            name = key.removeprefix(".")  # a dot marks an attribute of the class
+            # A leading dot marks a class attribute, which needs restoring only if the class was not found.
+            name = key.removeprefix(".")
             if name == key or not has_class:
                 value = self._value(part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any))
                 with suppress(AttributeError, TypeError, ValueError):  # the attribute may be read-only

@@ -17,11 +17,14 @@ from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import Put
 from zmesh.state.strong.access_check import JOB_STEP, data_name
 
-JOB_EVENT: Final = "event "  # the key prefix of the entries that earlier versions do not know
-MAX_LABEL_CHARS: Final = 100  # limits the names in an entry
-BY_CANCEL: Final = b"cancelled"  # the data of an operation that was abandoned after its job was cancelled
+# Entries that earlier versions must not read as steps, such as errors, are stored under this key prefix.
+JOB_EVENT: Final = "event "
+# The titles and labels of operations are truncated to this length in the history.
+MAX_LABEL_CHARS: Final = 100
+# This is the ``Entry.data`` of an operation that was abandoned after its job was cancelled.
+BY_CANCEL: Final = b"cancelled"
 
-# When something happened in a scope: the number of the last turn, and the scope's clock in microseconds.
+# A point in a scope's history: the number of the last turn (a batch of outcomes), and the time in microseconds.
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
@@ -29,7 +32,7 @@ Try = tuple[str, int]  # the name of an operation, and its number of earlier tri
 
 
 class OperationKind(enum.StrEnum):
-    """What an entry is about."""
+    """The kind of operation that a history entry records."""
 
     STEP = "step"
     INPUT = "input"
@@ -38,7 +41,8 @@ class OperationKind(enum.StrEnum):
     CHILD = "child"  # a wait for the result of another job
     KEY = "key"  # an idempotency key that one of several tasks has taken
     WAKEUPS = "wakeups"
-    SCOPE = "scope"  # the whole scope
+    # The entry records an event of the whole scope, such as its cancellation.
+    SCOPE = "scope"
 
 
 LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)  # shown by ``Job.steps``
@@ -49,41 +53,51 @@ class EntryOutcome(enum.IntEnum):
     RESULT = 0
     OPEN = 1  # the operation has begun, and ``data`` has the state to resume it, such as its deadline
     ERROR = 2
-    UNSTORABLE = 3  # an error that replaces the result of a step that has succeeded
+    # The operation succeeded, but its result could not be stored. The entry has the error that says why.
+    UNSTORABLE = 3
     ABANDONED = 4  # the code stopped waiting for the operation, as after a timeout or a lost race
     # The remaining outcomes apply to a whole scope.
     CANCELLED = 5  # the job's function got ``CancelledError``
-    REWOUND = 6  # the scope has raised, so its next run forgets the failures from ``began`` on
-    UNBLOCKED = 7  # the code has left the history at ``began``, and an operator has accepted that
+    # The scope's body raised. Its next run ignores the failures that were recorded at or after ``Entry.began``.
+    REWOUND = 6
+    # The code diverged from the history at ``Entry.began``, and an operator has unblocked the job.
+    UNBLOCKED = 7
 
 
 FAILURES: Final = (EntryOutcome.ERROR, EntryOutcome.UNSTORABLE, EntryOutcome.ABANDONED)
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """One fact of a history. Formats 3 and 4 have only the first two fields, and only results."""
+    """One record in a job's history. Storage formats 3 and 4 record only results, with the first two fields."""
 
     step: JobStep
     data: bytes
     outcome: EntryOutcome = EntryOutcome.RESULT
-    name: str = ""  # derived from the operation's stable identity
+    # The name is a hash of ``digest`` and ``occurrence``, so it is the same in every attempt.
+    name: str = ""
     tries: int = 0
-    alias: str = ""  # the operation's name in format 4, on which its store key and its scope's names are based
-    scope: str = ""  # "" for the job's body; otherwise the name and the tries of the step around it
+    # The alias is the operation's name in storage format 4. Its store key and nested names are derived from it.
+    alias: str = ""
+    # The scope is "" for the job's body. For a nested operation, it is the ``scope_id`` of the enclosing step.
+    scope: str = ""
     label: str = ""  # the function's qualified name, for messages
     began: Position = START
     ended: Position = START
-    spelling: bytes = b""  # a digest of the call as the code wrote it
-    digest: bytes = b""  # a digest of the operation's identity; format 5 stores it only with a spelling
+    # This hash of the call as written lets a replay find the entry after a code change has altered ``digest``.
+    spelling: bytes = b""
+    # This is a hash of ``JobOperation.identity``. Format 5 stores it only if ``spelling`` is set.
+    digest: bytes = b""
     set_orders: bytes = b""  # the iteration order of the sets in the result
     changes: bytes = b""  # what the step has changed in its arguments
-    occurrence: int = 0  # numbers the operations of equal identity; 0 before format 6
+    # Identical operations are numbered 1, 2, 3 and so on. Entries from before format 6 have 0.
+    occurrence: int = 0
     origin: CallOrigin = CallOrigin()
-    checksums: tuple[int, ...] = ()  # They only serve to name the argument that differs in a blocked job.
+    # These checksums of the arguments let a divergence message say which argument differs.
+    checksums: tuple[int, ...] = ()
 
     @property
     def is_listed(self) -> bool:
-        """Whether the entry is stored under a key that earlier versions read. They store a sleep when it begins."""
+        """Whether the entry is stored as a step, which earlier versions read too. A sleep is, from when it begins."""
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
@@ -115,7 +129,10 @@ decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def wrap_reference(write: Put, reference: bytes) -> bytes:
-    """What a worker stores in place of a large value. Any version can list a step without reading its chunks."""
+    """Return the value to store in place of a large value that was split into chunks.
+
+    A history entry keeps its ``JobStep`` next to the reference, so any version can list it without reading the chunks.
+    """
     if data_name(write.key).startswith((JOB_STEP, JOB_EVENT)):
         return encode_entry((decode_entry(write.value).step, reference))
     return reference
@@ -146,7 +163,8 @@ class Action(enum.IntEnum):
     AWAIT_ABANDON = 1
     DELIVER = 2
     CANCEL = 3
-    RESTART = 4  # the scope ran again from here on
+    # The scope was retried or unblocked at this point, so its timers start again.
+    RESTART = 4
     WAKE = 5
 
 
@@ -164,25 +182,30 @@ class ScopeHistory:
     the code asks for it. That applies to what came after a failure that a retry forgets, since the retry may take
     another path, and to what came after a divergence that an operator has accepted.
 
-    ``required`` has the entries for which the code must ask before it may start anything new. If it does not, a new
-    step could be one of them under another name.
+    ``required`` has the entries that the code must replay before it may start a new operation. Otherwise, a step that
+    looks new could be a recorded step under another name, and would run twice.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
-        self.end = START  # the latest position
-        self.progress = START  # the start of the latest successful step, question or spawn
+        # ``end`` is where the history ends. ``progress`` is where its last successful step, question or spawn began.
+        self.end = START
+        self.progress = START
         self.cancelled_at: Position | None = None  # None if the job was not cancelled, or was retried since
         self.is_unblocked = False  # an operator has accepted a divergence
-        self.has_origins = True  # no worker of format 5 has recorded an operation
-        self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}  # by digest
-        self.alias_owners: dict[str, str] = {}  # the name that has each alias
-        self._digests: dict[bytes, set[bytes]] = {}  # the identity digests of the recorded calls, by spelling
-        self._results: dict[str, Entry] = {}  # by name
+        # This is false if a worker of format 5 has recorded an operation, since it does not store the calling task.
+        self.has_origins = True
+        # This maps the digest of an operation's identity to the names and origins of its recorded calls.
+        self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
+        # This maps each ``Entry.alias`` to its ``Entry.name``, and ``_aliases`` is the reverse.
+        self.alias_owners: dict[str, str] = {}
+        # This maps each ``Entry.spelling`` to the ``Entry.digest`` values that were recorded with it.
+        self._digests: dict[bytes, set[bytes]] = {}
+        self._results: dict[str, Entry] = {}
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
-        self._aliases: dict[str, str] = {}  # by name
+        self._aliases: dict[str, str] = {}
         self._ordered: set[Try] = set()
         self._late: set[Try] = set()
         entries = sorted(entries, key=lambda entry: entry.ended)
@@ -190,7 +213,7 @@ class ScopeHistory:
             self._load(entries)
 
     def _load(self, entries: Sequence[Entry]) -> None:
-        """``entries`` are in the order of their ends."""
+        """Index the entries, which must be sorted by ``ended``, and build the list of events to replay."""
         self.end = max(entry.ended[0] for entry in entries), max(entry.ended[1] for entry in entries)
         rewinds = _Cuts(entries, EntryOutcome.REWOUND)
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
@@ -252,7 +275,8 @@ class ScopeHistory:
             self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
-        if not has_effects and entry.outcome is EntryOutcome.OPEN:  # the code may have changed its duration
+        # An unfinished sleep need not be replayed, because a deploy may have changed its duration.
+        if not has_effects and entry.outcome is EntryOutcome.OPEN:
             return []
         if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
             self.progress = max(self.progress, entry.began)
@@ -294,7 +318,7 @@ class ScopeHistory:
         self._ordered.discard(entry.of_try)
 
     def add_late(self, result: Entry) -> None:
-        """Keep the result of an abandoned step for the next equal step."""
+        """Keep the result of a step that the code has stopped waiting for, so that its next try can reuse it."""
         self._results[result.name] = result
         self._late.add(result.of_try)
 
@@ -313,9 +337,11 @@ class ScopeHistory:
 
 
 def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
-    """``actions`` are the positions at which the code has begun or abandoned an operation.
+    """Return the replay events for the expired timers and finished threads that ``entry`` records.
 
-    A retry forgets the wakeups on which the code had not acted before the cut, since a timeout may be its cause.
+    ``actions`` are the positions at which the code began or abandoned an operation. ``cut`` is where a retry or an
+    unblock leaves the history. Wakeups after the last action before ``cut`` are dropped, because one of them may be the
+    timeout that caused the failure.
     """
     events = []
     for group in decode_wakeups(entry.data):
@@ -326,7 +352,7 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
 
 
 def settled_children(entries: Sequence[Entry]) -> set[str]:
-    """The children, as "FUNCTION/ID", whose failure a job has handled, or that belong to a step that has a result."""
+    """Return the child jobs ("FUNCTION/ID") whose failure the job has handled, or that a completed step spawned."""
     by_scope: dict[str, list[Entry]] = {}
     for entry in entries:
         by_scope.setdefault(entry.scope, []).append(entry)
@@ -344,7 +370,10 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
 
 
 class _Cuts:
-    """The entries of one outcome that cut a history: each applies from its ``began`` up to its ``ended``."""
+    """An index of the ``REWOUND`` or the ``UNBLOCKED`` entries of a history.
+
+    Each such entry is a *cut*: the recorded order from its ``began`` to its ``ended`` no longer binds a replay.
+    """
 
     def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
         cuts = [entry for entry in entries if entry.outcome is outcome]
@@ -359,8 +388,8 @@ class _Cuts:
 class LegacyResults:
     """The entries of formats 3 and 4 that this attempt has not replayed, of all scopes.
 
-    They have no order but that of their times, and the steps that raised are missing between them. So a new step
-    proves no divergence, unless a result of a function with the same name is left over.
+    These entries are ordered only by timestamp, and failed steps were not recorded. So an unrecorded step counts as a
+    divergence only if an unreplayed result has the same function name.
     """
 
     def __init__(self) -> None:
@@ -372,7 +401,8 @@ class LegacyResults:
         self.has_any = True
         alias = key.removeprefix(JOB_STEP)
         scope = "." if alias.startswith(".") else ""
-        position = entry.step.ended_ms - NEVER[0], revision  # before all that format 5 has recorded
+        # The negative turn number sorts this entry before all entries of format 5 or later.
+        position = entry.step.ended_ms - NEVER[0], revision
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
         )
@@ -390,5 +420,5 @@ class LegacyResults:
         return self._titles[title] > 0
 
     def unreplayed(self) -> list[Entry]:
-        """The steps and answers of the job's body."""
+        """Return the steps and answers of the job's body that have not been replayed yet."""
         return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != OperationKind.SLEEP]

@@ -29,10 +29,12 @@ from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
-MAX_STEPS: Final = 10_000  # the results, answers and sleeps of one job; all are read when it resumes
+# A job can record this many step results, answers and sleeps. All of them are read when it resumes.
+MAX_STEPS: Final = 10_000
 MAX_DATA_BYTES: Final = 256 * KIB * KIB  # limits a history, which a worker holds in memory to replay it
 DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
-BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status and the timeline
+# A batch leaves room in its transaction for the writes of the job's status and timeline.
+BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 BATCH_BYTES: Final = 256 * KIB  # limits a transaction, unless a single value is larger
 STATUS_INTERVAL_S: Final = 0.2  # the minimum interval between background writes
 # A caller of an earlier version that retries a job makes it visible to workers of format 5 again, and those check no
@@ -56,7 +58,8 @@ class Group:
 
     def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
         self.writes = writes
-        self.is_outcome = is_outcome  # the code has not seen this outcome yet, so a cancellation can drop it
+        # A group of outcomes that the job's code has not seen yet is dropped if the job is cancelled.
+        self.is_outcome = is_outcome
         self.is_dropped = False
 
 
@@ -72,30 +75,34 @@ class JobJournal:
         self.prefix = prefix
         self.legacy = LegacyResults()
         self.data_bytes = 0
-        self.keys: dict[str, JobStep | None] = {}  # all of the job's data keys, with the steps in order
+        # This maps each of the job's data keys to its step, or to None. The steps are in recorded order.
+        self.keys: dict[str, JobStep | None] = {}
         self._claim = claim
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
-        self._defaults = b""  # the value of ``JOB_DEFAULTS``, without the guard
+        # This is the value of ``JOB_DEFAULTS`` without the ``FORMAT_6_GUARD`` prefix.
+        self._defaults = b""
         self._is_format_6 = False
         self._timeline = Timeline(prefix)
-        self._entries: dict[str, dict[str, Entry]] = {}  # by scope and key, for the scopes that may run (again)
+        # The entries of the scopes that may still run are indexed by scope id, and then by entry key.
+        self._entries: dict[str, dict[str, Entry]] = {}
         self._groups: deque[Group] = deque()
         self._added = 0  # the number of groups that were queued
         self._written = 0
-        self._barrier = 0  # so many groups must be written before an operation starts
+        # No operation may start until ``_written`` has reached this number.
+        self._barrier = 0
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
 
     def close(self) -> None:
-        """The attempt is over, so its status changes no more."""
+        """Drop the ``refresh_status`` callback when the attempt ends, which breaks a reference cycle."""
         self._refresh_status = _nothing
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def load(self, data: Sequence[KeyValue]) -> dict[str, bytes]:
-        """Take in what earlier attempts have stored. Returns the values that are not entries, by their names."""
+        """Load what earlier attempts have stored. Returns the values that are not history entries, by name."""
         others = {}
         for stored in sorted(data, key=lambda stored: stored.create_revision):
             name = stored.key.removeprefix(self.prefix)
@@ -149,7 +156,7 @@ class JobJournal:
     # -- adding --------------------------------------------------------------------------------------------------------
 
     def check_room(self, size: int, *, is_new_step: bool) -> None:
-        """Raises ``MessageTooLarge``."""
+        """Raise ``MessageTooLarge`` if ``size`` more bytes, or a new step, would exceed the history's limits."""
         if (is_new_step and self._steps >= MAX_STEPS) or self.data_bytes + size > MAX_DATA_BYTES:
             raise MessageTooLarge(
                 f"a job can record at most {MAX_STEPS:,} steps and {MAX_DATA_BYTES:,} bytes in total: spawn another "
@@ -160,7 +167,7 @@ class JobJournal:
         self._steps += change
 
     def put(self, entry: Entry) -> Put:
-        """The write of an entry, which counts as part of the history from now on."""
+        """Count an entry as part of the history, and return its write, which the caller must queue with ``add``."""
         name = entry.key
         value = encode_entry(entry)
         self.keys[self.prefix + name] = entry.step if entry.is_listed else None
@@ -202,7 +209,7 @@ class JobJournal:
         return group
 
     def add_barrier(self, *writes: Write) -> None:
-        """Queue the record of something that the code already knows. No operation starts before it is stored."""
+        """Queue writes that must be stored before the next operation starts, such as a timeout that the code saw."""
         self.add(*writes)
         self._barrier = self._added
         self.flush_soon(0.0)
@@ -215,11 +222,11 @@ class JobJournal:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the code must not continue before a flush. A job that runs must not be stored as suspended."""
+        """Whether the job must flush before it continues: a barrier is unwritten, or its status says "suspended"."""
         return self._written < self._barrier or self._claim.is_stored_as_suspended
 
     async def flush(self) -> None:
-        """Store all that was added, and the status. Only the end of the attempt may cancel this."""
+        """Store all queued writes and the status. Tasks that the job can cancel must use ``flush_shielded``."""
         added = self._added
         async with self._lock:
             self._refresh_status()
@@ -258,7 +265,7 @@ class JobJournal:
             self._is_flush_scheduled = False
 
     def take_batch(self) -> list[Write]:
-        """The next writes that are not stored, for the transaction that ends the attempt."""
+        """Return the next batch of queued writes, to include in the transaction that ends the attempt."""
         return self._next_batch()[1]
 
     def _next_batch(self) -> tuple[int, list[Write]]:

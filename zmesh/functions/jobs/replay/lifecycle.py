@@ -14,10 +14,12 @@ from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK
 
 class AttemptState(enum.Enum):
     RUNNING = enum.auto()
-    CANCEL_PENDING = enum.auto()  # the job is cancelled, and the function learns that when the replay has ended
+    # The job was cancelled, but its function gets ``CancelledError`` only after the replay has ended.
+    CANCEL_PENDING = enum.auto()
     CLEANING_UP = enum.auto()  # the function has got ``CancelledError``, and may run more steps
     ENDED = enum.auto()  # the function has returned or raised
-    BLOCKED = enum.auto()  # this code cannot continue the history
+    # The deployed code cannot replay the job's history, so the job waits for a rollback or an operator.
+    BLOCKED = enum.auto()
     STOPPED = enum.auto()  # the job moves to another worker, or has run out of time
 
 
@@ -35,14 +37,15 @@ class Lifecycle:
 
     def __init__(self, tasks: Tasks) -> None:
         self.state = AttemptState.RUNNING
-        self.is_over = False  # the state is final
+        self.is_over = False
         self.blocked_reason = ""
         self.loop = asyncio.get_running_loop()
         self.progressed_at = self.loop.time()
         self.cancel_delivered = asyncio.Event()
         self._tasks = tasks
-        self._main: asyncio.Task[Any] | None = None  # runs the function
-        self._others: dict[object, asyncio.Task[Any]] = {}  # the task of each open operation and background work
+        # The main task runs the job's function. The others run its open operations and background work.
+        self._main: asyncio.Task[Any] | None = None
+        self._others: dict[object, asyncio.Task[Any]] = {}
 
     def _move_to(self, state: AttemptState) -> None:
         check(state in SUCCESSORS.get(self.state, ()), "a job has changed to a state that cannot follow its last one")
@@ -53,7 +56,7 @@ class Lifecycle:
         self.progressed_at = self.loop.time()
 
     def start(self) -> None:
-        """The current task runs the function."""
+        """Register the current task as the one that runs the job's function."""
         self._main = asyncio.current_task()
 
     def request_cancel(self) -> None:
@@ -66,13 +69,16 @@ class Lifecycle:
             self._cancel_main()
 
     def stop(self) -> None:
-        """Unwind the function. Its handlers run, as Python has no other way to end it, but their steps do not."""
+        """Stop the attempt by cancelling the function. Its ``finally`` blocks run, but they cannot start steps."""
         if not self.is_over:
             self._move_to(AttemptState.STOPPED)
             self._cancel_main()
 
     def stop_after_cleanup(self, grace_s: float) -> None:
-        """``stop``, but a function that is already unwinding is interrupted only in its operations, or if it hangs."""
+        """Stop the attempt, but give a function that is handling a cancellation ``grace_s`` seconds to finish.
+
+        Its operations, such as steps, are still cancelled immediately.
+        """
         if self.state is AttemptState.CLEANING_UP:
             self._move_to(AttemptState.STOPPED)
             self.cancel_tasks()
@@ -88,7 +94,7 @@ class Lifecycle:
             self._cancel_main()
 
     def end(self) -> None:
-        """The function is over. Its task goes on to store the outcome, which no earlier cancellation may interrupt."""
+        """Mark the function as ended, and clear its task's pending cancellations so that it can store the outcome."""
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
         if self._main is not None and self.state is not AttemptState.STOPPED:
@@ -119,7 +125,7 @@ class Lifecycle:
         self._others.pop(owner, None)
 
     def spawn(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
-        """Run work of zmesh itself in the background."""
+        """Run internal work in a background task that ends with the attempt, and does not count as the job's code."""
         owner = object()
         task = self._tasks.spawn(self._run(owner, work), name)
         self._others[owner] = task
@@ -136,7 +142,7 @@ class Lifecycle:
             self.untrack(owner)
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """The task of the function, and then the others."""
+        """Return all tasks of the attempt, starting with the one that runs the job's function."""
         return [task for task in (self._main, *self._others.values()) if task is not None]
 
     def cancel_tasks(self) -> None:

@@ -24,7 +24,8 @@ MAX_LOG_RECORDS: Final = 100
 MAX_LOG_BYTES: Final = 16 * KIB
 MAX_MESSAGE_BYTES: Final = 4 * KIB
 MAX_NAME_BYTES: Final = 200  # limits the name of a logger or a level
-FLUSH_DELAY_S: Final = 1.0  # a shorter attempt stores its log only with its outcome
+# The log is written after at least this delay, so a short attempt stores it only once, with its outcome.
+FLUSH_DELAY_S: Final = 1.0
 FLUSH_BYTES_PER_S: Final = 4 * KIB  # each write contains the whole log, so a long log is written less often
 
 CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)

@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from zmesh.functions.encoding import is_json, read_untyped, write_in_order
 
-POSITION_BYTES: Final = 4  # the length of the suffix of a task's path that does not depend on names
+# The last bytes of a task's path hash only its position in the task tree, so they survive renaming a coroutine.
+POSITION_BYTES: Final = 4
 
 
 def child_identity(function: str, arguments: bytes) -> bytes:
@@ -18,11 +19,12 @@ def child_identity(function: str, arguments: bytes) -> bytes:
 
 
 class Name(NamedTuple):
-    """One try of one operation."""
+    """Identifies one try of an operation in the job's history."""
 
     digest: bytes  # a hash of the operation's identity
     text: str
-    tries: int  # how often an equal step has failed or was abandoned under this name
+    # This counts the earlier tries under this name, which failed or were abandoned.
+    tries: int
     occurrence: int = 0
 
 
@@ -31,15 +33,17 @@ def name_of(digest: bytes, occurrence: int) -> Name:
 
 
 class CallOrigin(NamedTuple):
-    """What tells apart the operations of one identity, however their tasks interleave."""
+    """Where a call came from. This distinguishes identical operations, in whatever order their tasks run."""
 
-    task: bytes = b""  # the path of the task that started the operation
+    # This is the ``ScopeTask.path`` of the calling task, an id that is the same in every attempt.
+    task: bytes = b""
     arguments: bytes = b""  # a hash of the arguments that are not part of the identity
-    ordinal: int = 0  # how many calls of this identity the task has made before
+    # This counts the earlier calls with the same identity that the task has made.
+    ordinal: int = 0
 
 
 class Names:
-    """Hands out the names of one scope.
+    """Generates the names under which the operations of one scope are recorded.
 
     A name is a hash of the scope's key, of an identity, and of how many equal identities came before it. So names are
     the same in every attempt, whatever else the code does in between. Each scope counts for itself, because a replay
@@ -50,8 +54,9 @@ class Names:
 
     def __init__(self, key: str) -> None:
         self._key = key.encode()[-64:]
-        self._occurrences: dict[bytes, int] = {}  # by digest
-        self._unused: dict[bytes, deque[Name]] = {}  # by digest: the next try of each step that has no result
+        # Both dicts are keyed by identity digest. ``_unused`` has the names for the next tries of failed steps.
+        self._occurrences: dict[bytes, int] = {}
+        self._unused: dict[bytes, deque[Name]] = {}
 
     def digest_of(self, identity: bytes) -> bytes:
         return hashlib.blake2b(identity, digest_size=16, key=self._key).digest()
@@ -68,7 +73,7 @@ class Names:
         return name_of(digest, occurrence)
 
     def give_back(self, name: Name) -> None:
-        """Pass the name of a step without a result on to the next equal step.
+        """Release the name of a failed or abandoned step, so that the next identical step reuses it.
 
         All tries of a retry loop thus have one name. When a retry of the job forgets the errors, the first try finds
         the result of the last.
@@ -77,7 +82,7 @@ class Names:
 
 
 class _Retry(NamedTuple):
-    """The next try of a step that has no result."""
+    """A name that is reserved for the next try of a failed or abandoned step."""
 
     name: Name
     origin: CallOrigin
@@ -87,8 +92,8 @@ class _Retry(NamedTuple):
 class Namesakes:
     """Assigns names to operations of equal identity, which tasks may reach in a different order in each attempt.
 
-    A new operation gets the next free occurrence, as from ``Names``. Its entry has its origin, and a replay gives the
-    name only to an operation of that origin. If none comes, the driver chooses among the others with ``best_match``.
+    A new operation gets the next free occurrence number. Its entry stores its ``CallOrigin``, and a replay gives the
+    name to the call with that origin. If there is no such call, the driver picks another with ``best_match``.
     """
 
     __slots__ = (
@@ -106,17 +111,22 @@ class Namesakes:
     )
 
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
-        self.is_shared = False  # several tasks use this identity
-        self.is_stable = False  # a replayed call had the same arguments as its entry
-        self._is_volatile = False  # A task has got its own entry with other arguments, such as a new timestamp.
+        # This is true if more than one task makes this call.
+        self.is_shared = False
+        # This is true once a replayed call has had its recorded arguments, so arguments can be used for matching.
+        self.is_stable = False
+        # This is true if the last replayed call came from its recorded task with other arguments, such as a timestamp.
+        self._is_volatile = False
         self.digest = digest
         self._occurrence = 0
         self._first_task: bytes | None = None
         self._retries: list[_Retry] = []
         self._recorded: dict[Name, CallOrigin] = {}
-        self._unclaimed: dict[bytes, deque[Name]] = {}  # by task
+        # This maps each task's path to its recorded names that no call has taken in this attempt.
+        self._unclaimed: dict[bytes, deque[Name]] = {}
         self._by_call: dict[tuple[bytes, int], Name] = {}  # the recorded names, by task and ordinal
-        self._calls: dict[bytes, int] = {}  # by task
+        # This counts the calls that each task has made in this attempt.
+        self._calls: dict[bytes, int] = {}
         for name, origin in recorded:
             self._by_call.setdefault((origin.task, origin.ordinal), name)
             self._note_task(origin.task)
@@ -159,7 +169,7 @@ class Namesakes:
         """Claim a recorded name, unless different arguments suggest that tasks have swapped their work."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
-            # The driver would decide as it did before, but might first wait for seconds.
+            # The arguments differ in every attempt. Decide here, since the driver could take seconds to agree.
             is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
@@ -171,7 +181,7 @@ class Namesakes:
                 return name
 
     def take_next(self) -> Name:
-        """The first occurrence that nobody has taken in this attempt, whatever its recorded origin."""
+        """Take the name with the lowest occurrence number that is still free, whichever task recorded it."""
         unclaimed = self.unclaimed()
         while True:
             self._occurrence += 1
@@ -191,7 +201,10 @@ class Namesakes:
         return name
 
     def give_back(self, name: Name, origin: CallOrigin, tasks: int) -> None:
-        """See ``Names.give_back``. A concurrent task does not get the name, since it might get a late result too."""
+        """Reserve the name of a failed or abandoned step for its next try.
+
+        Concurrent tasks do not get the name, because they could then receive the abandoned try's result.
+        """
         next_try = name._replace(tries=name.tries + 1)
         recorded = self._recorded.get(next_try)
         if recorded is None:

@@ -36,8 +36,10 @@ OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # for retrying a call during an outa
 CLOCK_CHECK_S: Final = 60.0  # a sleeping job reads the wall clock this often, since timers stop in a suspended laptop
 MAX_TEXT_CHARS: Final = 4096  # limits a progress report or an error message
 MAX_QUESTION_BYTES: Final = 64 * KIB
-MAX_SCHEMA_BYTES: Final = 351 * KIB  # includes the question, because both are stored in the job's status
-MAX_CHILD_RESULT_BYTES: Final = 16 * KIB  # a replay reads a larger result from the child again
+# This limits a question and its answer's schema together, because both are stored in the job's status.
+MAX_SCHEMA_BYTES: Final = 351 * KIB
+# A child job's result is copied into the history up to this size. A replay fetches a larger one again.
+MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 Fetch = Callable[[float | None], Awaitable[bytes]]  # waits for a job's result, with a timeout
@@ -66,7 +68,7 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 
 
 def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
-    """Whether a job waits and tries again if its code lets this error escape."""
+    """Whether the error means that the store is unavailable, so that the job waits and retries instead of failing."""
     return isinstance(error, MinorityPartition) and not error.has_user_timeout
 
 
@@ -84,7 +86,7 @@ class Outage:
         self._lost_workers = 0
 
     def covers(self, error: NetworkError) -> bool:
-        """Whether to retry after this error. Lost workers are limited, because the call may be crashing them."""
+        """Whether to retry after this error. Retries after ``PeerLost`` are limited: the call may crash workers."""
         if isinstance(error, PeerLost):
             self._lost_workers += 1
             return error.may_repeat and self._lost_workers < self._attempt.context.max_crashes
@@ -132,20 +134,23 @@ class StepOperation(Work):
         attempt = scope.attempt
         step = self._step
         if self.arguments:
-            await asyncio.sleep(0)  # steps that start together get their names before one changes what they share
+            # Yield, so that steps that start together are all named before one of them changes a shared argument.
+            await asyncio.sleep(0)
         try:
             returned = await self._call_until_it_returns(scope)
         finally:
             step.merge_copies()
         try:
             data = checked_size(step.write(returned), f"the result of the step {step.name}")
-            value = step.read(data)  # also the first time, so that all attempts get the same value
+            # Decode the result even in the first attempt, so that it equals the value that a replay gets.
+            value = step.read(data)
         except (TypeError, MessageTooLarge) as error:
             raise Unstorable from error
         if is_snapshot(data):
             attempt.claim.require_format_5()
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
-            attempt.clear_question()  # an earlier attempt has asked, and this one does not
+            # The status still shows an earlier attempt's question, which this attempt is not asking.
+            attempt.clear_question()
         return data, value
 
     async def restore(self, data: bytes) -> Any:
@@ -212,7 +217,7 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """A round duration identifies a sleep. Any other was probably computed, and differs in each attempt."""
+        """Identify the sleep by its duration only if that is round, since a computed one may vary by attempt."""
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
         self.identity = b"sleep %.2f" % seconds if is_round else b"sleep"
@@ -268,7 +273,8 @@ class InputOperation(Work):
         deadline_ms = self._deadline_ms(scope)
         if question.id is not None or deadline_ms is not None:
             attempt.claim.require_format_5()
-        if question.id is None:  # an answer under an id stays, so that no second one is accepted
+        # The answer to a question with an explicit id stays in the store, so that a second answer is refused.
+        if question.id is None:
             self.writes = (Delete(key),)
         async with attempt.slot.waiting():
             # The answer may have been sent in advance, or before a deadline that has passed since.
@@ -313,7 +319,8 @@ class InputOperation(Work):
                 finally:
                     timer.cancel()
         except TimeoutError:
-            await attempt.journal.flush_shielded()  # from now on, answers are refused
+            # Store that the question is closed, so that no answer can arrive after the last check below.
+            await attempt.journal.flush_shielded()
             answer = await self._read_answer(attempt, key, question_id)
             if answer is not None:
                 return answer

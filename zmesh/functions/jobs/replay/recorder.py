@@ -1,4 +1,4 @@
-"""``Recorder``: makes the entries of one scope."""
+"""``Recorder``: creates the history entries of one scope (the body of a job, or of a step)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
-SEEN_AT: Final = "__zmesh_seen_at__"  # this attribute of an exception says where each scope's code received it
+# This attribute of an exception maps each scope's id to the history position at which its code got the exception.
+SEEN_AT: Final = "__zmesh_seen_at__"
 
 
 class JobOperation:
@@ -40,14 +41,19 @@ class JobOperation:
     label: str  # shown in error messages
     identity: bytes
     legacy_identity: bytes | None = None  # the identity that workers of earlier versions use
-    spelling: bytes | None = None  # the call as written; an equal spelling keeps its recorded identity
-    fingerprint = b""  # the arguments that are not part of its identity
-    checksums: Mapping[str, int] = {}  # The other arguments have one checksum per path.
+    # This encodes the call as written, by which a replay recognizes it if a code change has altered ``identity``.
+    spelling: bytes | None = None
+    # The fingerprint covers the arguments that are not part of ``identity``.
+    fingerprint = b""
+    # These checksums, keyed by argument path, let a divergence message say which argument differs.
+    checksums: Mapping[str, int] = {}
 
-    # The scope sets the rest.
-    has_started = False  # in this attempt
-    name: Name  # its text is empty while it is unclear which recorded operation this is, if any
-    namesakes: Namesakes | None = None  # None in a scope whose history has no origins
+    # ``Scope`` sets the following attributes while it runs the operation.
+    has_started = False
+    # ``name.text`` is empty until it is known which recorded operation this is, if any.
+    name: Name
+    # This assigns names among identical operations. It is None if the history is from before format 6.
+    namesakes: Namesakes | None = None
     origin = CallOrigin()
     legacy_name: Name | None = None
     spelling_digest = b""
@@ -57,9 +63,11 @@ class JobOperation:
     preview = ""
     began = START
     began_ms = 0
-    entry: Entry | None = None  # the outcome
+    # This entry holds the operation's outcome, once that is known.
+    entry: Entry | None = None
     opened: Entry | None = None  # the ``OPEN`` entry, with the state for resuming the operation
-    is_alone = True  # no other operation of its scope was open meanwhile
+    # This stays true if no other operation of the scope overlaps with this one.
+    is_alone = True
     is_counted = False  # counts toward ``MAX_STEPS``
     future: asyncio.Future[None]
 
@@ -90,7 +98,8 @@ class Recorder:
         self.id = "" if step is None else step.scope_id
         self.history = ScopeHistory(attempt.journal.entries_of(self.id))
         self.clock = clock
-        self.turn = 0  # the last delivered turn
+        # This is the number of the last turn (a batch of outcomes) that the job's code has received.
+        self.turn = 0
         self.has_entries = self.history.end != START
         self.is_closed = False  # the body has ended
         self._attempt = attempt
@@ -100,7 +109,8 @@ class Recorder:
         self._last_turn = self.history.end[0]  # the last recorded turn
         self._failures: list[tuple[Position, EntryOutcome]] = []  # the failures that the code has seen
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
-            rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)  # the job was retried
+            # A cancelled job was retried, so the replay must not repeat the cancellation.
+            rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)
             self.history = ScopeHistory([*self._journal.entries_of(self.id), rewind])
             self._journal.add(self._journal.put(rewind))
         if step is None:
@@ -148,7 +158,7 @@ class Recorder:
         )
 
     def _mark(self, outcome: EntryOutcome, began: Position) -> Entry:
-        """An entry about the whole scope, which takes a turn of its own."""
+        """Create an entry for an event of the whole scope, such as a cancellation, with a new turn number."""
         ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
         runtime = self._attempt.runtime
         step = JobStep("", OperationKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
@@ -162,7 +172,7 @@ class Recorder:
         return self._journal.put(entry)
 
     def note_wakeups(self) -> bool:
-        """Queue the wakeups that the code has got since the last entry. Returns False if there are none."""
+        """Queue an entry for the timers and threads that have fired since the last entry. Returns False if none."""
         log = self.clock.log
         if log is None:
             return False
@@ -184,7 +194,7 @@ class Recorder:
         return True
 
     def note_open(self, operation: JobOperation, data: bytes) -> None:
-        """Queue what a running operation needs to continue in a later attempt, where it is ``operation.opened``."""
+        """Queue the state needed to resume a running operation. A later attempt gets it as ``operation.opened``."""
         operation.opened = replace(self.entry(operation, EntryOutcome.OPEN, data), ended=self.position())
         self._journal.add(self.put(operation.opened))
 
@@ -194,7 +204,7 @@ class Recorder:
         self._journal.add_barrier(self.put(replace(entry, ended=position)))
 
     def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
-        """Record something about the whole scope that takes effect now."""
+        """Record an event of the whole scope, such as a cancellation, and advance the scope's position to it."""
         self.note_wakeups()
         mark = self._mark(outcome, began)
         self.turn = self._last_turn
@@ -202,12 +212,14 @@ class Recorder:
         self._journal.add_barrier(self.put(mark))
 
     def note_failure(self, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
-        """The code gets an error, or has abandoned an operation."""
+        """Remember where the job's code received an error or abandoned an operation, for use by ``rewind``."""
         self._failures.append((position, outcome))
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 
     def rewind(self, error: BaseException) -> bool:
-        """Queue the note that the body has raised. Returns False if running it again would repeat an effect in vain.
+        """Record that the scope's body has raised.
+
+        Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
 
         A retry forgets the failures that may have caused the error: those in its chain, and those after which nothing
         has succeeded. A failure that the code has handled stays, so that a retry takes the same branch.

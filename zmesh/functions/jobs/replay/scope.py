@@ -50,18 +50,20 @@ class Unstorable(Exception):
 class Work(JobOperation):
     """An operation that can be executed, or restored from its recorded result."""
 
-    function: Callable[..., Any] | None = None  # the user's code that it runs
+    # These four attributes describe a step's call, and detect changes to its mutable arguments.
+    function: Callable[..., Any] | None = None
     step: Step | None = None
-    arguments: dict[int | str, Any] | None = None  # the mutable arguments
-    watch: ArgumentWatch | None = None  # detects changes to ``arguments``
-    late_result: bytes | None = None  # an abandoned try's result, which this try adopts instead of running
+    arguments: dict[int | str, Any] | None = None
+    watch: ArgumentWatch | None = None
+    # If an earlier try finished after the code had stopped waiting, this try reuses that result instead of running.
+    late_result: bytes | None = None
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
-        """Returns the result, encoded and as the code gets it."""
+        """Execute the operation. Returns the encoded result for the history, and the value for the job's code."""
         raise NotImplementedError
 
     async def restore(self, data: bytes) -> Any:
-        """The recorded result, as the code gets it. Raises ``TypeError`` if this code cannot read it."""
+        """Decode a recorded result for the job's code. Raises ``TypeError`` if the current code cannot read it."""
         raise NotImplementedError
 
 
@@ -69,7 +71,7 @@ SCOPE: Final[ContextVar[Scope | None]] = ContextVar("zmesh_job_scope", default=N
 
 
 class Scope:
-    """One run of the body of a job's function, or of one of its steps. ``close`` must follow.
+    """One run of the body of a job's function, or of one of its steps. The creator must call ``close``.
 
     Each scope has its own names, its own history and its own clock, because a replay skips a recorded step with all
     that is in it. An operation is named, and looked up in the history. If it has no outcome there, it runs as soon as
@@ -112,7 +114,7 @@ class Scope:
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
         self._driver = Driver(self.attempt, self._recorder, self._tasks)
-        self._namesakes: dict[bytes, Namesakes] = {}  # by digest
+        self._namesakes: dict[bytes, Namesakes] = {}
         self._has_origins = self._history.has_origins and not self._journal.legacy.has_any
 
     @contextmanager
@@ -126,12 +128,13 @@ class Scope:
             with self.attempt.output.capturing(self.id, title, self.is_replaying):
                 yield
         finally:
-            with suppress(ValueError):  # the task is being destroyed, in another context
+            # Resetting fails if the task is being garbage collected, which happens in another context.
+            with suppress(ValueError):
                 JOB_TASK.reset(task_token)
                 SCOPE.reset(scope_token)
 
     def close(self) -> None:
-        """The body has ended. Operations that it has left behind continue until the job ends."""
+        """Mark the scope's body as ended. Operations that are still running continue until the job ends."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -144,7 +147,7 @@ class Scope:
             self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
-        """The name of the next occurrence of something that is not recorded, such as the id of a child."""
+        """Derive the next deterministic key for ``identity``, such as a child job's id. The key is not recorded."""
         self._set_up()
         self._on_loop(self._announce)
         return self._names.take(identity).text
@@ -154,7 +157,11 @@ class Scope:
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
-        """An idempotency key. The history says which of several tasks has got it. Any thread may call this."""
+        """Return the next idempotency key for ``name``. Any thread may call this.
+
+        If several tasks are running, the history records which one took the key, so that it gets the same key on
+        replay.
+        """
         self._set_up()
         identity = b"key " + name.encode(errors="replace")
         if not self._has_origins:
@@ -166,7 +173,8 @@ class Scope:
         key.origin = CallOrigin(task.path)
         key.namesakes = namesakes = self._namesakes_of(self._names.digest_of(identity))
         key.is_alone = len(self._tasks.running) == 1
-        if key.is_alone:  # such a key has no entry, unless the code has changed
+        # With a single task, the order of calls is deterministic, so the key needs no history entry.
+        if key.is_alone:
             key.name = namesakes.take_next()
         else:  # this call cannot wait for the driver, so call order decides if all other tasks are idle
             taken = namesakes.take(key.origin, task.number)
@@ -187,7 +195,7 @@ class Scope:
             self._journal.add_barrier()
 
     def _announce(self) -> None:
-        # The entry pins the step's alias, so that its idempotency keys survive a deploy.
+        # Recording that the step has begun fixes its stored name, so that its idempotency keys survive a deploy.
         if self._recorder.announce():
             self._journal.flush_soon(0.0)
 
@@ -207,12 +215,12 @@ class Scope:
         return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
-        """See ``Recorder.note_open``."""
+        """Queue the state that a later attempt needs to resume the operation, with the changes to its arguments."""
         self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
     def rewind(self, error: BaseException) -> bool:
-        """See ``Recorder.rewind``."""
+        """Record that the body has raised. Returns False if a retry would repeat a step with an unstorable result."""
         return not self._is_set_up or self._recorder.rewind(error)
 
     def unreplayed(self) -> list[Entry]:
@@ -323,7 +331,7 @@ class Scope:
             self._slot.release()
         if others and isinstance(owner, JobOperation):
             owner.is_alone = False
-        # If several operations are open, they are already marked.
+        # If two or more other operations are open, their ``is_alone`` is already false.
         if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):
             first.is_alone = False
         self._driver.open[owner] = None
@@ -336,7 +344,7 @@ class Scope:
             self._slot.hold()
 
     async def _replay(self, operation: Work) -> tuple[bool, Any]:
-        """Wait until the recorded outcome is due, and return it; or until the operation may run."""
+        """Return ``(True, outcome)`` when the recorded outcome is due, or ``(False, None)`` when it is time to run."""
         operation.began = self._recorder.position()
         entry = self._find(operation)
         value = None
@@ -359,7 +367,7 @@ class Scope:
         return True, value
 
     def _find(self, operation: Work) -> Entry | None:
-        """Look an operation up, and choose its alias."""
+        """Return the operation's recorded outcome, if any, and set its ``alias`` and ``opened`` attributes."""
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
             operation.legacy_name = None  # the name comes from another task's failed try
@@ -410,7 +418,7 @@ class Scope:
         return None, None
 
     def _block_for(self, operation: Work, missing: str) -> None:
-        """The code has used a part of a replayed exception that could not be recorded. Any thread may call this."""
+        """Block the job, because it used an unrecorded part of a replayed exception. Any thread may call this."""
         if self.attempt.may_diverge or self._lifecycle.is_over:
             return
         reason = encodable(
@@ -450,14 +458,17 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Before an operation has an effect, store the race that has led to it, so that a replay must get there too."""
+        """Record the start of an operation that may depend on a race, so that a replay must take the same branch."""
         is_raced = self._recorder.note_wakeups() or operation.is_shared
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
             self._recorder.note_open(operation, b"")
             self._journal.add_barrier()
 
     async def _outcome_of(self, operation: Work) -> tuple[EntryOutcome, bytes, Any]:
-        """Raises ``MessageTooLarge`` if the history has no room even for an error."""
+        """Run an operation, and return the kind of outcome, its encoded form, and the result or exception.
+
+        Raises ``MessageTooLarge`` if the history has no room even for an error.
+        """
         self._journal.check_room(0, is_new_step=False)
         try:
             self._count(operation)
@@ -493,7 +504,7 @@ class Scope:
         return outcome, record_error(failure), failure
 
     def _count(self, operation: Work) -> None:
-        """Reserve room before the operation has any effect. Raises ``MessageTooLarge``."""
+        """Count the operation toward ``MAX_STEPS`` before it runs. Raises ``MessageTooLarge`` at the limit."""
         if operation.kind in LISTED and not operation.is_counted:
             self._journal.check_room(0, is_new_step=True)
             self._journal.count_step()
@@ -505,7 +516,7 @@ class Scope:
             operation.is_counted = False
 
     def _abandon(self, operation: Work, error: BaseException) -> None:
-        """The code no longer waits for an operation, as after a timeout or a lost race."""
+        """Record that the job's code has stopped waiting for an operation, as after a timeout or a lost race."""
         entry = operation.entry
         position = self._recorder.position()
         if self._driver.forget(operation):
@@ -558,7 +569,7 @@ class Scope:
             operation.changes = operation.watch.record(self._room_for_changes(outcome_bytes))
 
     def _update_changes(self, operation: Work) -> None:
-        """Other steps may have changed the arguments while the outcome was being stored. Record what the code sees."""
+        """Record the argument changes again if other steps added to them while the outcome was being stored."""
         entry = operation.entry
         if operation.watch is None or entry is None:
             return
@@ -578,7 +589,8 @@ class Scope:
                 f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        if entry.outcome is EntryOutcome.RESULT:  # a retry of the job may forget any other outcome
+        # Only a result updates the baselines, because a retry of the job may discard any other outcome.
+        if entry.outcome is EntryOutcome.RESULT:
             operation.watch.advance()
 
     def _check_repeatable(self, operation: Work) -> None:

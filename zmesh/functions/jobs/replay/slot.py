@@ -1,4 +1,4 @@
-"""``JobSlot``: holds one of a function's concurrency slots for a job, unless the job only waits."""
+"""``JobSlot``: holds one of a function's concurrency slots for a job, except while the job is suspended."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zmesh.messaging.rpc.slots import Slots
 
 
 class JobSlot:
-    """Counts the parts of a job that can run, and gives the slot back when there is none.
+    """Counts the runnable parts of a job, and releases the job's concurrency slot when the count reaches zero.
 
     A scope counts while it has no open operation, and an operation counts unless it waits. A thread counts unless it
     waits for the mesh. Whoever passes work on calls ``hold`` for the next part before ``release`` for the last, so that
@@ -21,7 +21,8 @@ class JobSlot:
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
         """``on_idle`` is called whenever the slot is given back, until ``close``."""
         self.has_slot = True
-        self.is_draining = False  # the job's body starts nothing new, and a job without a slot gets none
+        # While draining, the job's body starts no new operation, and a suspended job is not resumed.
+        self.is_draining = False
         self._slots = slots
         self._lifecycle = lifecycle
         self._on_idle: Callable[[], None] | None = on_idle
@@ -62,7 +63,7 @@ class JobSlot:
         self._leave_if_idle()
 
     def close(self) -> None:
-        """Give the slot back as soon as no thread works for the job."""
+        """Release the slot as soon as all of the job's threads have ended."""
         self._is_closed = True
         self._leave_if_idle()
         self._on_idle = None
@@ -82,7 +83,8 @@ class JobSlot:
         async with self._lock:
             if not self.has_slot:
                 if self.is_draining:
-                    await asyncio.Event().wait()  # until the attempt is stopped
+                    # A draining job is not resumed, so block until the attempt is stopped.
+                    await asyncio.Event().wait()
                 await self._slots.take()
                 self.has_slot = True
                 self._lifecycle.note_progress()
@@ -105,7 +107,7 @@ class JobSlot:
         await self.acquire()
 
     async def drain(self, grace_s: float | None) -> None:
-        """Start nothing new, and wait up to ``grace_s`` until all that runs has ended or waits."""
+        """Stop starting operations, and wait up to ``grace_s`` until the running ones have ended or are suspended."""
         self.is_draining = True
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):

@@ -4,8 +4,8 @@ A step works on the job's own objects. Each object in its arguments has a *basel
 The step's entry has the difference between the baselines and what the job sees when it gets the outcome. Concurrent
 steps share the baseline of an object, and each result advances it, so that a change is stored once.
 
-A difference does not say who has made it. If the job's own code did, that code makes it again in a replay, which then
-has nothing to do. If another step may have made it, and that step has to run again, the job is blocked.
+A difference does not show who made the change. If the job's own code did, it repeats the change in a replay, and
+nothing needs restoring. If another step may have made it, and that step has to run again, the job is blocked.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_ABANDONED: Final = 4  # limits the abandoned sync steps that a scope watches, since each slows every operation
+# A sync step's thread keeps running after a timeout. A scope watches the arguments of at most this many such steps,
+# because each one slows every operation.
+MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
 NOT_YET: Final = "the worker stopped before it had recorded them"
@@ -51,10 +53,12 @@ class ObjectPatch(msgspec.Struct, array_like=True):
 
     path: ObjectPath
     kind: str
-    sizes: tuple[int, int]  # the number of its parts, before and after
+    # These are the numbers of items or attributes in the object before and after the change.
+    sizes: tuple[int, int]
     is_optional: bool  # the object may be a client or a cache, so a replay may skip this patch
     edit: bytes = b""
-    problem: str = ""  # why there is no edit
+    # If the change could not be encoded, this is the error message, and ``edit`` is empty.
+    problem: str = ""
 
 
 class RecordedChanges(msgspec.Struct, array_like=True):
@@ -69,7 +73,7 @@ class Unrestorable(Exception):
 
 
 class Baseline:
-    """One object in the arguments of open steps, and its contents according to the history."""
+    """An object in the arguments of running steps, with a snapshot of its contents against which to detect changes."""
 
     __slots__ = ("contents", "is_optional", "is_shared", "value", "watches")
 
@@ -82,7 +86,7 @@ class Baseline:
 
 
 class WatchedObjects:
-    """The baselines of one scope."""
+    """The mutable objects that the steps of one scope have as arguments, each with a snapshot of its contents."""
 
     def __init__(self, parent: WatchedObjects | None) -> None:
         self.baselines: dict[int, Baseline] = {}  # by the id of the object
@@ -105,20 +109,22 @@ class WatchedObjects:
 
 
 class ArgumentWatch:
-    """The objects in the arguments of one operation, from its beginning until ``close``."""
+    """Detects, records and restores changes to the arguments of one operation, from its start until ``close``."""
 
     def __init__(
         self, objects: WatchedObjects, name: str, label: str, arguments: dict[Any, Any], *, may_have_clients: bool
     ) -> None:
         self.has_started = False
         self.has_finished = False
-        self.is_entangled = False  # the replay has restored changes that this step may have made
+        # This is true if a replay has restored changes that this step may have made, so rerunning it is unsafe.
+        self.is_entangled = False
         self._objects = objects
         self._name = name
         self._label = label
         self._may_have_clients = may_have_clients
         self._paths: dict[Baseline, ObjectPath] = {}
-        self._inherited: set[Baseline] = set()  # from abandoned steps
+        # These objects are arguments of abandoned steps, whose threads may still be changing them.
+        self._inherited: set[Baseline] = set()
         self._present: dict[int, tuple[Any, Contents]] = {}
         self._added = 0  # counts the objects that other steps have added to the arguments
         self._is_kept = False
@@ -154,7 +160,7 @@ class ArgumentWatch:
         baseline.watches[self] = None
 
     def _read(self, value: Any) -> Contents:
-        """An object is read once for each comparison, since the thread of another step may be changing it."""
+        """Return an object's contents, cached for each comparison because another thread may be changing them."""
         if id(value) not in self._present:
             self._present[id(value)] = value, contents_of(value)
         return self._present[id(value)][1]
@@ -170,7 +176,7 @@ class ArgumentWatch:
         self.has_started = True
 
     def keep_watching(self) -> None:
-        """The step is abandoned, but its thread continues. Later operations record what it still changes."""
+        """Keep watching an abandoned step whose thread still runs, so that later operations record its changes."""
         abandoned = self._objects.abandoned
         if len(self._paths) > len(self._inherited):
             self._is_kept = True
@@ -240,7 +246,7 @@ class ArgumentWatch:
         return has_same_fields or (self._may_have_clients and not is_data(after))
 
     def advance(self) -> None:
-        """Make what was just recorded or restored the baseline of the other steps that have these objects."""
+        """Update the baselines that other steps share, so that those steps do not record the same changes again."""
         self._rebuild_sets()
         for baseline in list(self._paths):
             contents = self._read(baseline.value)
@@ -276,7 +282,8 @@ class ArgumentWatch:
     def restore(self, data: bytes) -> None:
         """Apply recorded changes to the arguments. Raises ``Unrestorable``."""
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
-        if _digest(self._patches(self._changed())) == recorded.digest:  # the job's own code has made them all
+        # There is nothing to restore if the job's own code has already made the same changes.
+        if _digest(self._patches(self._changed())) == recorded.digest:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
@@ -289,7 +296,8 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
-        self._patches(self._changed())  # reads the objects again, with the new ones, for ``advance``
+        # This call refreshes the cached contents, including those of new objects, which ``advance`` uses.
+        self._patches(self._changed())
 
     def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:
         if patch.problem:
@@ -334,7 +342,7 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
 
 
 def _keep_own_items(before: Any, present: Any, target: Any) -> None:
-    """``_keep_own_values``, for a sequence."""
+    """Keep the items that the job's code added to a sequence while the step ran, instead of their recorded copies."""
     old_tokens = set(map(token_of, before))
     places: dict[object, deque[int]] = {}
     for index, part in enumerate(target):
@@ -355,7 +363,7 @@ def _form(value: object) -> object:
 
 
 def _key(key: object) -> object:
-    """A key as a part of a path."""
+    """Convert a dict key, an index or an attribute name to a serializable element of an ``ObjectPath``."""
     if type(key) is int and key.bit_length() < 64:
         return key
     if type(key) is str:

@@ -32,11 +32,14 @@ if TYPE_CHECKING:
     from zmesh.functions.values.recording.snapshots import Snapshots
 
 EDIT_ERRORS: Final = (Mismatch, TypeError, ValueError, LookupError, AttributeError, RecursionError)
-MIN_PREFIX_CHARS: Final = 64  # a shorter string is stored again when it grows
+# When a string of at least this length is appended to, only the new suffix is stored.
+MIN_PREFIX_CHARS: Final = 64
 CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, set)}
 
-ObjectPath = tuple[Any, ...]  # the parameter, and then keys, indexes and names of attributes
-Known = Mapping[ObjectPath, tuple[Any, Contents]]  # the objects in the arguments, with their contents before the edit
+# A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
+ObjectPath = tuple[Any, ...]
+# This maps the path of each object in the arguments to the object and its contents before the edit.
+Known = Mapping[ObjectPath, tuple[Any, Contents]]
 
 
 @cache
@@ -47,7 +50,7 @@ def _snapshots() -> Snapshots:
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
-    """A loaded class with fields. One that is defined in a function is found if the arguments have an instance."""
+    """Find a loaded class with fields, such as a dataclass. A local class needs an instance in the arguments."""
     found: Any = sys.modules.get(module)
     for name in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(name)
@@ -66,7 +69,8 @@ class EditWriter:
         self._known = known
         self._read = read
         self._paths = {id(value): path for path, (value, _) in known.items()}
-        self._numbers: dict[int, int] = {}  # the number of each new object, by its ``id``
+        # New objects are numbered, keyed by ``id()``, so that an object that occurs twice is stored once.
+        self._numbers: dict[int, int] = {}
 
     def edit(self, before: Any, value: Any) -> list[Any]:
         after: Any = self._read(value)
@@ -117,7 +121,8 @@ class EditWriter:
         number = self._numbers.setdefault(id(value), len(self._numbers))
         if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
             return ["value", number, _snapshots().write(value)]
-        if replaced is not None:  # as in ``state.messages = [*state.messages, reply]``
+        # A new object that replaces one of its type is stored as a diff: ``state.items = [*state.items, item]``.
+        if replaced is not None:
             before = self._known[replaced][1]
             return ["copy", number, replaced, self.edit(before, value)]
         edit = self.edit([] if cls is list else {}, value)
@@ -138,10 +143,11 @@ class EditReader:
 
     def __init__(self, known: Known) -> None:
         self._known = known
-        self._new: dict[int, Any] = {}  # by number
+        # Edits refer to the objects that the step has created by the numbers that ``EditWriter`` gave them.
+        self._new: dict[int, Any] = {}
 
     def edited(self, before: Contents, edit: list[Any]) -> Any:
-        """Returns the new contents."""
+        """Return the contents that result from applying ``edit`` to ``before``."""
         if isinstance(before, list):
             parts = []
             for form in edit:
@@ -175,7 +181,7 @@ class EditReader:
         return form
 
     def _build(self, name: str, number: int, details: list[Any]) -> None:
-        """An object gets its number before its parts are built, since they may refer to it."""
+        """Create an object, and register it under ``number`` before filling it, since its parts may refer to it."""
         if name == "value":
             self._new[number] = _snapshots().read(details[0])
             return
@@ -185,7 +191,8 @@ class EditReader:
             value = copy(original)
         elif name == "instance":
             cls = _find_class(details[0], details[1], self._known)
-            if issubclass(cls, msgspec.Struct):  # only its constructor can create it
+            # ``object.__new__`` cannot create a ``Struct``, so its constructor has to run.
+            if issubclass(cls, msgspec.Struct):
                 fields = self.edited({}, details[-1])
                 self._new[number] = cls(**fields)
                 set_contents(self._new[number], _with_defaults(cls, fields))

@@ -3,8 +3,8 @@
 Such a *wakeup* decides a job's path just as the outcome of a step does. So the clock logs wakeups for the history, and
 a replay repeats exactly those, at the same places, without waiting for any timer.
 
-A history may not fit: formats before 6 have no wakeups, and a deploy may add or move one. The replay is then
-*approximate*. Its timers follow the recorded time, and its threads the real one.
+The recorded wakeups may not match the code: formats before 6 have none, and a deploy may add or move a timer. The
+replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from typing import Any, Final
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
 
 MICROSECONDS: Final = 1_000_000  # per second
-# After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level
-# of ``gather``, ``wait`` or ``wait_for`` takes two on the way up, and a cancellation one on the way down.
+# After an outcome, the code gets this many event loop iterations to react before it sees the next one. A result needs
+# two iterations to pass each level of ``gather``, ``wait`` or ``wait_for``, and a cancellation needs one.
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-CALLBACK: Final = "callback"  # a ``call_later`` or ``call_at``; all other source functions are timeouts
+# This marks a direct ``call_later`` or ``call_at``. Any ``WakeupSource.function`` besides these three is a timeout.
+CALLBACK: Final = "callback"
 
 
 class Wakeup:
@@ -38,7 +39,8 @@ class Wakeup:
         self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # a delay may be infinite
         self.due_us = 0  # the due time on the replay's clock
         self.call = call
-        self.is_alone = is_alone  # the scope waits for nothing else, so this decides nothing and is not recorded
+        # If the scope waits for nothing else, the wakeup cannot race with anything, and is not recorded.
+        self.is_alone = is_alone
         self.is_due = False  # the timer has expired, or the thread has returned, in real time
         self.has_fired = False
 
@@ -48,7 +50,7 @@ class Wakeup:
 
     @property
     def can_fire(self) -> bool:
-        """A replay can skip the delay of a timer, but needs the result of a thread."""
+        """Whether a replay can fire this wakeup now. It can skip a timer's delay, but must wait for a thread."""
         return self.is_due or self.source.function != THREAD
 
     def run(self) -> None:
@@ -64,12 +66,16 @@ class ScopeClock:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.is_replaying = False
-        self.is_exact = False  # the replay fires only the recorded wakeups
+        # An exact replay fires the recorded wakeups. An approximate one fires timers by their due times instead.
+        self.is_exact = False
         self.is_closed = False
-        self.has_operations = False  # before the first operation, wakeups need no time to settle
-        self.has_waiting_operations = False  # operations that wait for the replay must not time out because of it
+        # Until the scope starts its first operation, wakeups fire without a pause for the code to react.
+        self.has_operations = False
+        # While operations are waiting for the replay, timeouts that expire in real time are held back.
+        self.has_waiting_operations = False
         self.log: WakeupLog | None = None  # the wakeups that are not recorded yet
-        self.on_change: Callable[[], None] | None = None  # tells an exact replay to look again
+        # This callback wakes the driver during an exact replay, when a timer, a thread or a task changes state.
+        self.on_change: Callable[[], None] | None = None
         self._loop = loop
         self._origin = loop.time()
         self._last_us = 0
@@ -80,8 +86,10 @@ class ScopeClock:
         self._is_settling = False
         self._is_outcome_waiting = False
 
-        self._undated: list[Wakeup] = []  # timers that were set since the replay has last moved the clock
-        self._timers: list[tuple[int, int, Wakeup]] = []  # a heap of the timers that follow the recorded time
+        # These timers were set since the replay last moved the clock, and have no ``due_us`` yet.
+        self._undated: list[Wakeup] = []
+        # This heap has the timers that a replay fires by their due time, rather than from a recorded wakeup.
+        self._timers: list[tuple[int, int, Wakeup]] = []
         self._numbers = count()
 
     def now(self) -> int:
@@ -140,9 +148,9 @@ class ScopeClock:
     # -- taking turns with outcomes ------------------------------------------------------------------------------------
 
     async def make_room(self) -> None:
-        """Wait until the code has reacted to its wakeups, and hold further ones while it reacts to an outcome.
+        """Wait until the code has reacted to fired timers and threads, and delay others so an outcome can be next.
 
-        If it got both at nearly the same time, no order of the two would describe what it has seen.
+        If the code's reactions to a wakeup and an outcome overlapped, no recorded order could reproduce them.
         """
         self._is_outcome_waiting = True
         try:
@@ -198,7 +206,7 @@ class ScopeClock:
         return bool(pending)
 
     def end_replay(self) -> None:
-        """Let time pass again. Each timer gets the time that it had left at the end of the history."""
+        """Switch back to real time. Each timer keeps the delay that it had left at the end of the history."""
         if self.is_replaying:
             self._date_timers(self._last_us)
             self._timers.clear()
@@ -210,11 +218,11 @@ class ScopeClock:
                     self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
-        """Date the newly set timers from ``time_us``, the recorded start of the operation that they enclose."""
+        """Start the newly set timers at ``time_us``, the recorded start of the operation that they time out."""
         self._date_timers(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
-        """Move on to the first timer that follows the recorded time, and fire it. False if none is due until then."""
+        """Advance the replay's clock to the next timer, and fire it. Returns False if none is due by ``until_us``."""
         self._date_timers(self._last_us)
         while self._timers and self._timers[0][0] <= until_us:
             due_us, _, timer = heappop(self._timers)
@@ -239,7 +247,7 @@ class ScopeClock:
         self._last_us = max(self._last_us, time_us)
 
     def restart_at(self, time_us: int) -> None:
-        """Move on, and give each timer its whole delay again, as a retry of the scope does."""
+        """Advance the clock to ``time_us``, and restart each timer with its full delay, as a retry does."""
         self._undated = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
         self._timers.clear()
         self._last_us = max(self._last_us, time_us)

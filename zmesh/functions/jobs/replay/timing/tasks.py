@@ -1,4 +1,4 @@
-"""The tasks of a job's code, and the hooks by which an event loop reports their tasks, timers and threads.
+"""Tracks the tasks of a job's code, with event loop hooks that intercept new tasks, timers and threads.
 
 asyncio has a hook only for tasks. So four methods of the loop are wrapped too, for as long as jobs run on it. The
 wrappers act only on what a job's code asks for, and never on what zmesh does for that code.
@@ -29,26 +29,29 @@ HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
 ASYNCIO_API: Final = frozenset(
     f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
 )
-TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}  # any other is a "timeout"
+# This maps an asyncio function to the kind of timer that it sets. Timers of other functions are called "timeout".
+TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
 # The functions that put their argument into a set before they create tasks, with the name of that argument.
 AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
-ORDINAL_BITS: Final = 20  # the low bits of a hash, which decide the order of a set
+# A task's creation number fills the low bits of its hash, because those decide the iteration order of a set.
+ORDINAL_BITS: Final = 20
 
 
 class TaskTree:
     """The running tasks of one scope."""
 
     def __init__(self, clock: ScopeClock, seed: str) -> None:
-        """``seed`` keeps the hashes of all jobs' tasks apart, since asyncio has them in one set."""
+        """``seed`` avoids hash collisions between the tasks of different jobs, which asyncio keeps in one set."""
         self.clock = clock
         self.seed = seed
-        self.running: dict[bytes, ScopeTask] = {}  # by path
+        # The running tasks are keyed by ``ScopeTask.path``.
+        self.running: dict[bytes, ScopeTask] = {}
         self.ended: set[bytes] = set()  # the paths of the tasks that have ended during the replay
         self.created = 0
 
     @property
     def is_sequential(self) -> bool:
-        """Whether nothing can happen beside what the current task waits for."""
+        """Whether the scope has a single task and no pending timer or thread, so that nothing can race."""
         return len(self.running) == 1 and not self.clock.has_pending
 
     @property
@@ -56,7 +59,7 @@ class TaskTree:
         return all(task.is_idle for task in list(self.running.values()))  # copied, since other threads call this
 
     def has_passed(self, source: WakeupSource) -> bool:
-        """Whether the code can no longer ask for a wakeup from this source."""
+        """Whether the task of ``source`` has ended, or has moved past the point where it would create the wakeup."""
         task = self.running.get(source.task)
         return source.task in self.ended if task is None else task.operations > source.operations
 
@@ -118,7 +121,7 @@ class ScopeTask:
 
 
 JOB_TASK: Final[ContextVar[ScopeTask | None]] = ContextVar("zmesh_job_task", default=None)
-# ``Context.emit`` attributes values to this. Unlike other context variables, it is passed on by ``run_in_executor``.
+# This tells ``Context.emit`` where a value comes from. Unlike other context variables, ``run_in_executor`` copies it.
 OUTPUT_SOURCE: Final[ContextVar[object]] = ContextVar("zmesh_job_output", default=None)
 
 
@@ -146,9 +149,9 @@ class _StableFuture(asyncio.Future[Any]):
 
 
 class _JobCoroutine(Coroutine[Any, Any, Any]):
-    """The coroutine of a ``ScopeTask``. A wrapping ``async def`` would leave it unawaited if it were cancelled early.
+    """Wraps the coroutine of a job's task, so that ``SystemExit`` fails that task instead of stopping the event loop.
 
-    asyncio stops the whole loop when any task raises ``SystemExit``. A task of a job must fail alone.
+    This is a class because an ``async def`` wrapper that is cancelled before it starts would never await the coroutine.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], task: ScopeTask) -> None:
@@ -175,7 +178,8 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
     @staticmethod
     def _on_end(error: BaseException) -> None:
-        if not isinstance(error, StopIteration):  # The frames of ``send`` and ``throw`` lead back to the error.
+        # The traceback includes the frame of ``send`` or ``throw``, which forms a reference cycle with the error.
+        if not isinstance(error, StopIteration):
             asyncio.get_running_loop().call_soon(release_locals, error)
         if isinstance(error, SystemExit | KeyboardInterrupt):
             raise_as_failure(error)
@@ -220,7 +224,8 @@ class LoopHooks:
         # On a loop without a ``__dict__``, only task creation is hooked.
         self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
         self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
-        self._created_early: dict[object, asyncio.Task[Any]] = {}  # by their coroutines
+        # The tasks for ``as_completed`` are created in argument order, and kept here until asyncio asks for them.
+        self._created_early: dict[object, asyncio.Task[Any]] = {}
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> LoopHooks:

@@ -9,25 +9,29 @@ import msgspec
 
 # An entry keeps the order of this many groups. Earlier wakeups are only counted, so polling cannot fill the history.
 MAX_ORDERED_GROUPS: Final = 32
-MAX_SOURCES: Final = 256  # limits the sources in one group
+# One ``WakeupGroup`` lists at most this many sources, which bounds the size of a history entry.
+MAX_SOURCES: Final = 256
 
 
 class WakeupSource(NamedTuple):
-    """Where the code has asked for a wakeup. All rounds of a polling loop have the same source."""
+    """The point in a job's code that set a timer or started a thread. All iterations of a polling loop share it."""
 
-    task: bytes  # the task's path
+    # This is the ``ScopeTask.path`` of the waiting task, an id that is the same in every attempt.
+    task: bytes
     operations: int  # how many operations the task had started
     function: str  # the kind of wait, such as "sleep" or "timeout"
 
 
-ANY_SOURCE: Final = WakeupSource(b"", 0, "")  # represents all sources beyond ``MAX_SOURCES``
+# Once ``MAX_SOURCES`` sources are being counted, the wakeups of further sources are counted under this one.
+ANY_SOURCE: Final = WakeupSource(b"", 0, "")
 
 
 class WakeupGroup(msgspec.Struct, array_like=True):
     """Either wakeups that the code received together, or counts of wakeups that it received one after another."""
 
     time_us: int
-    together: list[tuple[WakeupSource, int]] = []  # each with its delay in microseconds
+    # Each pair has the source of a wakeup and its delay in microseconds.
+    together: list[tuple[WakeupSource, int]] = []
     counts: dict[WakeupSource, int] = {}
 
 
@@ -35,7 +39,10 @@ decode_wakeups: Final = msgspec.msgpack.Decoder(list[WakeupGroup]).decode
 
 
 class WakeupLog:
-    """The wakeups of one scope since its last entry, in bounded space."""
+    """Collects the timers that expired and the threads that finished since a scope's last history entry.
+
+    To bound its size, the log keeps only the latest ``MAX_ORDERED_GROUPS`` groups in order, and counts the older ones.
+    """
 
     def __init__(self) -> None:
         self._groups: deque[WakeupGroup] = deque()
