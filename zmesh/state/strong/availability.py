@@ -212,8 +212,8 @@ class QuorumMonitor:
             last_host = self._name_last_host(awaited[0]) if awaited else ""
             return (
                 f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
-                f"its replica{last_host}. Run 'zmesh doctor' on their machines; if the files are lost, run 'zmesh raft "
-                "recover'"
+                f"its replica{last_host}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
+                "machines; if the files are lost, run 'zmesh raft recover'"
             )
         return ""
 
@@ -274,7 +274,7 @@ class QuorumMonitor:
         """Record that the leader has answered a request."""
         self._has_failed = False
 
-    def reconcile(self, now: float, status: RaftStatus | None, member: str) -> bool:
+    def reconcile(self, now: float, status: RaftStatus | None, member: str, *, is_opening: bool) -> bool:
         """Call this after changes, with the status and name of the member that this node runs, if any.
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
@@ -299,7 +299,8 @@ class QuorumMonitor:
         }
         is_missed = bool(self.missing(()))
         is_memberless = self._is_unopened() and not is_missed and bool(self.known) and self._peers.is_complete()
-        self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
+        # Checking or converting a large file takes longer than ``OPENING_S``.
+        self._memberless_since = min(self._memberless_since, now) if is_memberless and not is_opening else inf
         if not members:  # a check would ask a node to create the store
             self._has_failed = is_missed
             return bool(self.known)

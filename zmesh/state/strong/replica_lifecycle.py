@@ -144,6 +144,10 @@ class ReplicaLifecycle:
         return self._file is not None
 
     @property
+    def is_opening(self) -> bool:
+        return self._file is None and self._is_busy
+
+    @property
     def is_vacant(self) -> bool:
         """Whether the member has no files, and none are being created."""
         return self._file is None and self._is_idle and not self._storage.exists()

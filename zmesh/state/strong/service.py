@@ -578,7 +578,8 @@ class StrongService:
         self._reconcile_own_copy()
         replica = self.replica
         status = replica.status() if replica is not None else None
-        if self._quorum_monitor.reconcile(now, status, self.member):
+        is_opening = any(hosted.lifecycle.is_opening for hosted in self._host.hosted.values())
+        if self._quorum_monitor.reconcile(now, status, self.member, is_opening=is_opening):
             self._timers.wake()  # others ask whether there is a majority
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and replica is None)
         if self._absent_founder and (self._exists() or self._quorum_monitor.is_up(self._absent_founder)):
