@@ -20,8 +20,8 @@ import numpy as np
 
 import zmesh
 
-SHAPE = (720, 1280, 3)  # 2.8 MB
-HEAD = struct.Struct("<Qd")  # the picture's number, and when it was taken
+SHAPE = (720, 1280, 3)  # One picture has 2.8 MB.
+HEAD = struct.Struct("<Qd")  # The header has the picture's number and its timestamp.
 
 
 async def film() -> None:
@@ -48,7 +48,8 @@ async def watch(slow_s: float) -> None:
                 print("stopped")
                 return
             number, taken_at = HEAD.unpack_from(message.payload)
-            picture = np.frombuffer(message.payload, np.uint8, offset=HEAD.size).reshape(SHAPE)  # no copy
+            # ``frombuffer`` creates a view of the payload, without copying it.
+            picture = np.frombuffer(message.payload, np.uint8, offset=HEAD.size).reshape(SHAPE)
             age_ms = 1000 * (time.time() - taken_at)
             print(f"picture {number}: the stripe is at {picture[0, :, 0].argmax()}, {age_ms:.0f} ms ago")
             await asyncio.sleep(slow_s)

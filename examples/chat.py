@@ -28,7 +28,7 @@ async def announce_arrivals(network: zmesh.AgentNetwork) -> None:
 
 
 async def chat(name: str) -> None:
-    """Publish what is typed."""
+    """Publish each line of standard input to the chat group."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid(), handler=show)
         await agent.join_group(GROUP)

@@ -25,7 +25,7 @@ STEP_TIMEOUT_S = 15.0  # Each step normally takes less than two seconds.
 
 
 class DemoFailed(Exception):
-    """Something that should have happened did not."""
+    """An expected event did not occur."""
 
 
 class Node:
@@ -45,7 +45,7 @@ class Node:
 
     @classmethod
     async def start(cls, name: str, home: Path, *more: str) -> Node:
-        """Start the process. It finds free ports by itself."""
+        """Start a node process, which chooses free ports automatically."""
         arguments = ["--name", name, "--home", str(home / name), "--listen", "tcp://127.0.0.1"]
         arguments += ["--no-mdns", "--json", *more]
         process = await asyncio.create_subprocess_exec(
@@ -56,7 +56,7 @@ class Node:
         return cls(name, process)
 
     async def introduce(self) -> Event:
-        """Wait for the banner."""
+        """Wait for the node's startup banner, and read the id of its echo agent from it."""
         banner = await self.expect(lambda event: event["event"] == "banner", "to say who it is")
         self.agent_id = banner["agents"][0]["agent_id"]
         return banner
@@ -125,7 +125,7 @@ class Node:
         return await self.ended()
 
     async def ended(self) -> int:
-        """The exit code, once the process has ended by itself."""
+        """Wait for the process to exit, and return its exit code."""
         await self._reading
         return await self._process.wait()
 
@@ -149,7 +149,7 @@ def say(who: str, text: str) -> None:
 
 
 async def meet(start: Start) -> tuple[Node, Node, Node]:
-    """Three nodes find each other. The second joins by a code, the third by a join string."""
+    """Start three nodes that form a mesh. The second joins with a pairing code, and the third with a join string."""
     title("1. Three nodes, as if on three machines: one command each, and a short code that is typed once.")
     alpha = await start("alpha")
     banner = await alpha.introduce()

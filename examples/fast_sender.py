@@ -40,9 +40,9 @@ async def send() -> None:
         await network.registry.wait_for_agent(RECEIVER_ID)
         start = time.perf_counter()
         for _ in range(MESSAGES - 1):
-            await agent.send(RECEIVER_ID, PAYLOAD)  # waits only when the receiver is behind
+            await agent.send(RECEIVER_ID, PAYLOAD)  # This only waits if the receiver falls behind.
         receipt = await agent.send(RECEIVER_ID, PAYLOAD)
-        await receipt.delivered(timeout_s=60.0)  # raises PeerLost if the receiver is gone
+        await receipt.delivered(timeout_s=60.0)  # This raises PeerLost if the receiver has died.
         elapsed_s = time.perf_counter() - start
         print(f"sent {MESSAGES:,} messages, encrypted and acknowledged: {MESSAGES / elapsed_s:,.0f} a second")
 

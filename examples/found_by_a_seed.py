@@ -31,7 +31,7 @@ from zmesh.testing import (
 )
 
 LEASE_S = 2.0
-LOCKS, STORE = "n0", "n1"  # the others are workers
+LOCKS, STORE = "n0", "n1"  # All other hosts are workers.
 SEEDS = 200
 
 
@@ -53,7 +53,7 @@ async def lock_server(place: Place) -> None:
 
 
 async def worker(place: Place) -> None:
-    """Takes the lock, and writes while its lease lasts."""
+    """Acquire the lock repeatedly, and write to the store while the lease lasts."""
     clock = asyncio.get_running_loop().time
     while True:
         asked_at = clock()
@@ -133,7 +133,7 @@ class Fencing(Careless):
 
 
 def first_failure(subject: type[Subject]) -> Outcome | None:
-    """The first seed that fails."""
+    """Try each seed, and return the outcome of the first run that fails, or None."""
     outcomes = (run_trial(draw_scenario(subject.settings, seed), subject) for seed in range(SEEDS))
     return next((outcome for outcome in outcomes if outcome.is_failure), None)
 

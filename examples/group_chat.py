@@ -30,14 +30,14 @@ class Room:
         self.lines = [*self.lines, line][-KEPT_LINES:]
         await context.network.topic(f"room.{context.actor_key}", Line).publish(line)
 
-    # This is not read-only, so that it waits for a line that has been published but not stored yet.
+    # This method is deliberately not ``read_only``, so it waits until a running ``post`` has stored its line.
     @zmesh.function
     def transcript(self) -> list[Line]:
         return self.lines
 
 
 def follow(mesh: zmesh.BlockingClient, room: str) -> None:
-    """Subscribe before reading the transcript, so that no line falls between the two."""
+    """Print a room's transcript, and then each new line. Subscribing first ensures that no line is missed."""
     with mesh.topic(f"room.{room}", Line).subscribe() as events:
         transcript = mesh.remote(Room.transcript, key=room)()
         for line in transcript:

@@ -24,7 +24,7 @@ class Section:
 def write(prompt: str, max_words: int = 12) -> Iterator[str]:
     """Answer a prompt word by word. Put your model here: this one only repeats the question."""
     for word in f"A few words on {prompt}".split()[:max_words]:
-        time.sleep(0.02)  # a plain function may block
+        time.sleep(0.02)  # A synchronous function runs in a thread, so it may block.
         yield word
 
 

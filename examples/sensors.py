@@ -24,7 +24,7 @@ class Reading:
 
 
 def read_sensor(name: str) -> Reading:
-    """Stands in for a driver, which blocks until the hardware has measured."""
+    """Simulate a sensor driver, which blocks until the measurement is ready."""
     time.sleep(0.15)
     lowest, unit = SENSORS[name]
     return Reading(round(lowest + time.time() % 10 / 10, 1), unit)
@@ -51,7 +51,7 @@ def watch(pattern: str) -> None:
 
 @zmesh.subscriber("sensors.*.temp", queue="alarms")
 def warn_of_frost(event: zmesh.Event[Reading]) -> None:
-    """However many workers run, only one member of the queue group gets each reading."""
+    """Warn of temperatures below zero. The queue group delivers each reading to only one worker."""
     if event.value.value < 0:
         print(f"frost at {event.topic}")
 

@@ -36,7 +36,7 @@ async def page() -> HTMLResponse:
 
 
 async def lines() -> AsyncIterator[bytes]:
-    """With ``newest``, a slow browser skips readings, and never delays a sensor."""
+    """Yield the readings as server-sent events. With ``newest``, a slow browser skips some, and delays no sensor."""
     async with readings.subscribe(newest=True, last_values=True) as events:
         async for event in events:
             yield b"data: %b\n\n" % msgspec.json.encode(event)

@@ -29,7 +29,7 @@ async def tell(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
     await message.progress(said / len(words), "clearing the throat")
     try:
         for word in words[said:]:
-            await asyncio.sleep(0.002)  # a model would think here
+            await asyncio.sleep(0.002)  # This simulates the latency of a language model.
             said += 1
             yield word
             if said % 100 == 0:
@@ -49,7 +49,7 @@ async def serve() -> None:
 
 
 async def listen(words: int | None) -> None:
-    """Hear a story, or the first ``words`` of it."""
+    """Print a streamed story, and cancel the stream after ``words`` words if that is given."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid())
         await network.registry.wait_for_capability(STORY.name)

@@ -18,10 +18,10 @@ RATE_HZ = 8000
 @dataclass
 class Recording:
     rate_hz: int
-    samples: npt.NDArray[np.float32]  # a row for each of the three axes
+    samples: npt.NDArray[np.float32]  # The array has one row for each of the three axes.
 
 
-@zmesh.function(concurrency=1)  # there is one sensor
+@zmesh.function(concurrency=1)  # The sensor can only make one recording at a time.
 def record(seconds: float = 1.0) -> Recording:
     """Read the sensor. Put your driver here: this one makes noise with a hum of 50 Hz."""
     at = time.time() % 1 + np.arange(int(seconds * RATE_HZ)) / RATE_HZ

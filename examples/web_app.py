@@ -29,7 +29,8 @@ def keywords(text: str, top: Annotated[int, msgspec.Meta(ge=1, le=100)] = 5) -> 
 
 
 app = flask.Flask(__name__)
-find_keywords = zmesh.connect().remote(keywords, timeout_s=10, idempotent=True)  # connects at the first call
+# The client connects lazily, at the first call.
+find_keywords = zmesh.connect().remote(keywords, timeout_s=10, idempotent=True)
 
 
 @app.post("/keywords")

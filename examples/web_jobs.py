@@ -17,7 +17,7 @@ CHAPTERS = ("causes", "effects", "future")
 
 
 def write_chapter(topic: str, title: str) -> str:
-    time.sleep(0.2)  # stands for slow work that must not be done again after a crash
+    time.sleep(0.2)  # This simulates slow work that should not be repeated after a crash.
     return f"The {title} of {topic}."
 
 

@@ -16,12 +16,12 @@ COUNT_WORDS = zmesh.Capability("count-words")
 
 
 async def count_words(message: zmesh.AgentMessage) -> bytes:
-    """The handler. Its return value is the answer, and its exceptions are raised at the client."""
+    """Handle a request. The return value is the reply, and an exception is reported to the client."""
     return f"{len(message.payload.split())} words, counted by process {os.getpid()}".encode()
 
 
 async def work() -> None:
-    """Answer until interrupted, and then finish the requests that this worker has."""
+    """Serve requests until interrupted, and then finish the pending requests."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid(), [COUNT_WORDS.name], count_words)
         print(f"agent {agent.agent_id} on {network.node_id} counts words; Ctrl-C stops it")

@@ -57,7 +57,7 @@ async def ask(client: zmesh.Agent, to: zmesh.Capability, times: int, **how: obje
         nonlocal slowest
         for _ in range(times // 4):
             started = time.monotonic()
-            await client.request(to, b"a picture", timeout_s=10.0, **how)  # type: ignore[arg-type]  # see the calls
+            await client.request(to, b"a picture", timeout_s=10.0, **how)  # type: ignore[arg-type]  # Options vary.
             slowest = max(slowest, time.monotonic() - started)
 
     await asyncio.gather(*(some() for _ in range(4)))

@@ -34,11 +34,13 @@ from zmesh.node.own_record import REPLACEMENT_S
 
 _log = logging.getLogger("zmesh.node")
 
-HANG_SIGNAL: Final = signal.SIGVTALRM  # Applications use SIGALRM and SIGUSR1 themselves.
+# This signal is chosen because applications often use SIGALRM and SIGUSR1.
+HANG_SIGNAL: Final = signal.SIGVTALRM
 MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
-# A blocking job is spared for at most this long if another worker can take it over.
+# A job may block the event loop for at most this long, if another worker could take it over.
 MAX_BLOCK_S: Final = 60.0
-MAX_GIL_S: Final = 8.0  # Spared code may hold the GIL for this long at a time.
+# Code that is allowed to block the event loop may hold the GIL for at most this long at a time.
+MAX_GIL_S: Final = 8.0
 DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
 
@@ -47,13 +49,13 @@ class WorkerHung(Exception):
 
 
 class HangWatchdog:
-    """Watches the event loop of a node without a supervisor, which has to send the signal to itself.
+    """Detects a blocked event loop in a node that has no supervisor, and interrupts the code with a signal.
 
     The control thread sends the signal. That thread needs the GIL, so a CPU-time timer covers code that holds the GIL,
     such as regular expressions. Neither counts the time for which the process or the machine is suspended.
     """
 
-    # Code whose call or job has no deadline is spared for at most this long.
+    # If a call or job has no deadline, its code may block the event loop for at most this long.
     _fallback_limit_s = inf
 
     def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
@@ -71,7 +73,8 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # pydevd, the debugger of VS Code and PyCharm, also stops the control thread, so it is detected in advance.
+        # Code under pydevd, the debugger of VS Code and PyCharm, is not interrupted. Check for pydevd now, because a
+        # breakpoint also stops the control thread.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False
@@ -110,7 +113,7 @@ class HangWatchdog:
         self._enforce(blocked_s)
 
     def _spare(self, innermost: FrameType | None) -> float:
-        """Return until when to spare the blocking code: 0 if its deadline has passed, and infinity in a debugger."""
+        """Return the time until which the blocking code may continue: 0 after its deadline, infinity in a debugger."""
         now = time.monotonic()
         deadline = self._ticked_at + self._fallback_limit_s
         for frame, _ in walk_stack(innermost):
@@ -143,7 +146,8 @@ class HangWatchdog:
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
         job = RUNNING_JOB.get()
-        if job is not None:  # If the job could catch the exception and continue, it would hang on each worker.
+        # Abort the job too. If it could catch the exception and continue, it would hang on every worker.
+        if job is not None:
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])
             job.abort(failure)

@@ -49,7 +49,8 @@ async def running(
 
 async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
     """Give running calls and jobs the grace period, unless a second signal ends it."""
-    from zmesh.node.network import node_of  # 'zmesh-node --help' does not import the library
+    # The import is deferred, so that ``zmesh-node --help`` does not load the library.
+    from zmesh.node.network import node_of
 
     node = node_of(network)
     await stop.unless_hurried(node.finish_running_work())
@@ -133,7 +134,7 @@ async def register(
 
 
 def served_names(agents: Sequence[Agent]) -> list[str]:
-    """What callers can ask for: the capabilities of the agents, or their ids if they have none."""
+    """Return the names under which the agents can be called: their capabilities, or a label if they have none."""
     names = (name for agent in agents for name in agent.capabilities or [_label(agent)])
     return list(dict.fromkeys(names))
 
@@ -161,7 +162,7 @@ def _takes_one_argument(function: Callable[..., object]) -> bool:
         inspect.signature(function).bind(None)
     except TypeError:
         return False
-    except ValueError:  # functions written in C may have no signature
+    except ValueError:  # Functions written in C may have no signature.
         return True
     return True
 

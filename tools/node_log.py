@@ -19,7 +19,8 @@ from zmesh.tools.framework.output import incident_report
 if TYPE_CHECKING:
     from zmesh import Incident
 
-NODE: Final = "zmesh.node"  # the source of the node's own events
+# The node's own events are logged with this source name.
+NODE: Final = "zmesh.node"
 # This is the default level of ``logging``. The node's own events are shown from INFO up.
 DEFAULT_LEVEL: Final = "warning"
 # A report's lines may begin with one of these markers. In the log, the level replaces the marker.
@@ -48,11 +49,12 @@ class NodeLog:
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:
-        """Write the records of ``logging`` while the context is open."""
+        """Send the records of Python's ``logging`` to this log, while the context is open."""
         with logging_to(self.console, self._level or DEFAULT_LEVEL) as handler:
             handler.setFormatter(self._formatter)
             handler.addFilter(_is_no_incident)
-            if not self._level:  # the application may choose a lower level for its own loggers
+            # Without ``--log-level``, the application may choose a lower level for its own loggers.
+            if not self._level:
                 handler.setLevel(logging.NOTSET)
                 handler.addFilter(_is_no_mdns_warning)
             yield
@@ -73,7 +75,8 @@ class NodeLog:
     def incident(self, incident: Incident) -> None:
         """Write an incident. The line ends with the incident's kind, so that users can look it up in the manual."""
         times = f" ({incident.count} times)" if incident.count > 1 else ""
-        reason = incident.reason.removeprefix(f"{incident.source}: ")  # the line begins with the source
+        # The log line already shows the source, so remove it from the reason.
+        reason = incident.reason.removeprefix(f"{incident.source}: ")
         report = replace(incident_report(incident), lines=[f"{reason}{times} [{incident.kind}]"])
         level = logging.ERROR if incident.kind in ERROR_KINDS else logging.WARNING
         self.event(report, level, incident.source or NODE)

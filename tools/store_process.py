@@ -44,7 +44,7 @@ PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store
 CHECK_S: Final = 1.0
 # This is the longest delay before a failing store node is restarted.
 MAX_BACKOFF_S: Final = 60.0
-# The store node has this long to hand over its vote and leave, before it is killed.
+# The store node has this long to hand over its role as a Raft voter and shut down, before it is killed.
 STOP_S: Final = 8.0
 # The parent sends this to stop the child. If standard input ends without it, the parent has crashed.
 STOP: Final = b"stop"
@@ -84,7 +84,8 @@ class StoreProcess:
             await self._wait_until_needed()
 
     async def _wait_until_needed(self) -> None:
-        async for _ in self._network.registry.watch():  # yields the present nodes first
+        # The watch first yields the existing nodes, so the condition is also checked immediately.
+        async for _ in self._network.registry.watch():
             if self._is_needed(is_expected=False):
                 return
 
@@ -100,7 +101,8 @@ class StoreProcess:
             return False
         records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
         if self._name in records or any(record.replicas is None for record in records.values()):
-            # A store node exists, or the mesh has an earlier version, for which a replica cannot change its node.
+            # Either a store node already exists, or some node runs an older version that cannot handle a moving
+            # replica.
             return False
         return is_expected or bool(records[self._network.node_id].replicas)
 
@@ -160,7 +162,10 @@ class StoreProcess:
 
 
 def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start the child, and return it with its output. asyncio's subprocesses would end with the event loop."""
+    """Start the child, and return it with a socket for its output.
+
+    This uses ``Popen``, because a subprocess of asyncio would end with the event loop.
+    """
     # Use a socket, because uvloop closes a pipe's descriptor twice, and another thread may have reused the number in
     # between.
     ours, theirs = socket.socketpair()
@@ -193,15 +198,16 @@ def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
 
 
 def main() -> int:
-    """The program of the store node."""
+    """Run the store node in the child process, and return its exit code."""
     # The parent gets these signals too, and decides when the child stops.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     logging.getLogger().addHandler(logging.NullHandler())
     try:
-        with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as parent:  # a buffer might swallow ``STOP``
+        # Read without buffering, because a buffer might also consume the ``STOP`` that follows the settings.
+        with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as parent:
             config = pickle.load(parent)  # noqa: S301 - The data comes from the parent process.
-    except (EOFError, pickle.UnpicklingError):  # the parent has crashed
+    except (EOFError, pickle.UnpicklingError):  # The parent has crashed.
         return 1
     return zmesh.run(_serve(config))
 
@@ -237,5 +243,5 @@ def _wait_for_parent(stop: Callable[[], object]) -> None:
 async def _forward_incidents(network: AgentNetwork) -> None:
     async for incident in network.incidents():
         if incident.kind.startswith(FORWARDED) and incident.kind != zmesh.IncidentKind.STRONG_STORE_ABSENT:
-            with contextlib.suppress(OSError):  # the parent is shutting down
+            with contextlib.suppress(OSError):  # The parent may be shutting down.
                 os.write(sys.stdout.fileno(), msgspec.json.encode(incident) + b"\n")

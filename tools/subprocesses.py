@@ -26,7 +26,7 @@ KILL_S: Final = 5.0
 # Once Python is exiting, the processes of ``multiprocessing`` have this long to finish.
 POOL_EXIT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
-# The guard waits as a shell, which needs far less memory than Python. Python starts only when the pipe has closed.
+# The guard process starts as a shell, which needs little memory. It runs Python only after the pipe has closed.
 GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _ || exec "$@"', "zmesh-guard")
 # This shell runs its arguments as an orphan process with the same standard input, and prints the orphan's pid.
 DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null & echo $!', "sh")
@@ -61,7 +61,7 @@ def start_guard(*, detached: bool = False) -> None:
         @atexit.register
         def dismiss_unless_needed() -> None:
             if os.getpid() == owner and not signal_marked(mark, 0, spared=(owner, guard)):
-                with contextlib.suppress(OSError):  # somebody has killed the guard
+                with contextlib.suppress(OSError):  # The guard may have been killed.
                     os.write(writer, b"exit\n")
                 if child is not None:
                     child.kill()

@@ -159,7 +159,10 @@ class PeerLost(PeerError):
     """The node was lost before it acknowledged or answered. It may have acted on the message."""
 
     may_repeat: bool = True
-    """Whether a job waits and repeats the call. It is False if the call may have changed the state of an actor."""
+    """Whether a job that gets this error retries the call.
+
+    It is False if the call may have changed an actor's state.
+    """
 
 
 class RequestTimeout(PeerError):
@@ -168,7 +171,7 @@ class RequestTimeout(PeerError):
     agent_id: int | None = None
     """The agent that received the request and did not answer, if there was one."""
     waited_s: float | None = None
-    """How long the agent had the request. Without an agent, how long the request waited for a concurrency slot."""
+    """How long the agent had the request. If no agent got it, this is how long it waited for a concurrency slot."""
 
 
 class MinorityPartition(PeerError):
@@ -178,7 +181,7 @@ class MinorityPartition(PeerError):
     """
 
     lacks_room: bool = False
-    """Whether the voters had no room for this large write. Each retry delays other calls to the store."""
+    """Whether the Raft voters had no capacity for this large write. Each retry delays other calls to the store."""
     has_user_timeout: bool = False
     """Whether the call had an explicit ``timeout_s``, in which case a job does not wait and repeat the call."""
 
@@ -297,7 +300,7 @@ class HandledElsewhere(Exception):
 
 
 class ExpectedError(Exception):
-    """A handler answers a request with this error on purpose. It is neither logged nor counted as a failure.
+    """An error that a handler deliberately returns to its caller. It is neither logged nor counted as a failure.
 
     The requester gets a ``HandlerFailed`` with ``is_expected``. Only zmesh's own handlers raise this exception, so it
     is not a ``NetworkError``.
@@ -351,7 +354,10 @@ def check(condition: object, what: str) -> None:
 
 
 class LeaseGone(MinorityPartition):
-    """The lease does not exist. If ``is_repeated``, an earlier attempt may have found it and taken effect."""
+    """The lease has expired or was revoked.
+
+    If ``is_repeated`` is set, the request was retried, and an earlier try may have succeeded while the lease existed.
+    """
 
     def __init__(self, is_repeated: bool = False) -> None:
         super().__init__("the lease has expired: this node was stalled or disconnected for longer than the lease's TTL")

@@ -1,4 +1,4 @@
-"""Two servers. The active one ends while a client sends requests, and the other takes over with a higher token.
+"""A primary and a backup server. The primary stops, and the backup takes over with a higher fencing token.
 
 python examples/patterns/binary_star.py
 """

@@ -1,4 +1,4 @@
-"""Two workers share the messages about four animals.
+"""The messages of four topics are sharded across two workers.
 
 python examples/patterns/black_box.py
 """

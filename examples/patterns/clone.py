@@ -1,4 +1,4 @@
-"""Two clients share a map, which survives the end of its first server.
+"""Two clients share a replicated map, which survives the failure of the primary server.
 
 python examples/patterns/clone.py
 """
@@ -26,7 +26,7 @@ async def main() -> None:
         await ann.set(b"/cod/price", b"7")
         await ann.set(b"/eel/price", b"9")
         print("Bob hears of", await bob.receive())
-        await asyncio.sleep(1.0)  # the second server copies the map
+        await asyncio.sleep(1.0)  # Give the second server time to copy the map.
         first.cancel()
         await ann.set(b"/eel/price", b"10", lifetime_s=60.0)
         print("the second server has", await ann.items())

@@ -14,7 +14,7 @@ from zmesh.patterns import AsyncEspressoProxy, AsyncSnailPublisher, AsyncSnailSu
 
 
 async def main() -> None:
-    """Publish until something arrives, and print what was seen at the tap."""
+    """Publish until a message arrives, and print what the subscriber and the proxy's monitoring socket received."""
     async with (
         AsyncSnailPublisher("tcp://127.0.0.1:*") as publisher,
         AsyncEspressoProxy(publisher.endpoint(), "tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as proxy,

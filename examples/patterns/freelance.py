@@ -1,4 +1,4 @@
-"""Two servers, one of which ends while clients send requests. The clients do not notice.
+"""A client sends requests to two servers, and fails over transparently when one of them stops.
 
 python examples/patterns/freelance.py
 """

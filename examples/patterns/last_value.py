@@ -15,11 +15,11 @@ SOURCE, CACHE = "tcp://127.0.0.1:5582", "tcp://127.0.0.1:5583"
 
 
 async def main() -> None:
-    """Publish each price once, before anybody else listens."""
+    """Publish the prices first, and then read the latest ones from the cache with a new subscriber."""
     with zmq.Context() as context, context.socket(zmq.XPUB) as source:
         source.bind(SOURCE)
         async with AsyncLastValueCache([SOURCE], CACHE):
-            await asyncio.to_thread(source.recv)  # the cache has subscribed
+            await asyncio.to_thread(source.recv)  # Wait until the cache has subscribed.
             for fish, price in ((b"cod", b"7"), (b"eel", b"9"), (b"cod", b"8")):
                 source.send_multipart([fish, price])
             async with AsyncNumberedSubscriber(CACHE) as subscriber:

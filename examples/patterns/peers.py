@@ -1,4 +1,4 @@
-"""A publisher that begins when its three subscribers are there, so that none misses the first message.
+"""A publisher waits until three subscribers have connected, so that none of them misses the first message.
 
 python examples/patterns/peers.py
 """

@@ -1,4 +1,4 @@
-"""Three workers share 70 tasks; the quickest does most.
+"""Three workers share 70 tasks, and the fastest worker gets the most.
 
 python examples/patterns/pipeline.py
 """

@@ -23,7 +23,7 @@ class Conversation:
 
     @zmesh.function
     def add(self, remark: Remark) -> None:
-        # A crash can make an agent speak twice, and then its first remark counts.
+        # After a crash, an agent may send a second remark. Only its first remark is kept.
         self.remarks.setdefault(remark.speaker, remark.text)
 
     @zmesh.function(read_only=True)

@@ -18,7 +18,7 @@ class Model:
 
             self.tokenizer = Tokenizer.from_file(hf_hub_download(self.name, "tokenizer.json")).compile()
             options = SessionOptions()
-            options.intra_op_num_threads = 1  # run one worker per core instead
+            options.intra_op_num_threads = 1  # Use one thread, and scale by running one worker per core.
             self.session = InferenceSession(hf_hub_download(self.name, "onnx/model.onnx"), options)
 
     def embed(self, text: str) -> NDArray[np.float32]:

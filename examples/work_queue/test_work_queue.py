@@ -32,7 +32,7 @@ class Shop:
             simulation.start(name, self.worker)
 
     async def worker(self, place: Place) -> None:
-        """The program of a worker's host."""
+        """Run a worker on a simulated host, and count the jobs that it completes."""
 
         async def do(job: bytes) -> None:
             await asyncio.sleep(0.5)

@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommonSettings:
-    """The settings that both programs have. None means the default of ``NetworkConfig``."""
+    """The settings that ``zmesh`` and ``zmesh-node`` share. None means the default of ``NetworkConfig``."""
 
     mesh: str | None = None
     home: Path | None = None
@@ -62,7 +62,7 @@ class CommonSettings:
     log_level: str = "error"
 
     def network_config(self) -> NetworkConfig:
-        """The configuration for joining. Raises ``ConfigurationError``."""
+        """Build the ``NetworkConfig`` for these settings. Raises ``ConfigurationError``."""
         # The environment variables have already been read. ``PLAIN_SETTINGS`` keeps ``NetworkConfig`` from reading them
         # again, and applying a node's variables to a client.
         names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
@@ -81,7 +81,7 @@ class NodeSettings(CommonSettings):
     voter: bool = True
     voter_count: int | None = None
     relay: bool = True
-    join: str | None = field(default=None, repr=False)  # a secret
+    join: str | None = field(default=None, repr=False)  # The join string is a secret.
     agent: tuple[str, ...] = ()
     workers: int | None = None
     reload: bool = False
@@ -105,11 +105,11 @@ class NodeSettings(CommonSettings):
 
     @property
     def has_workers(self) -> bool:
-        """Whether the node is a supervisor."""
+        """Whether the node runs the user's code in supervised worker processes."""
         return self.workers is not None or self.reload
 
     def network_config(self) -> NetworkConfig:
-        """The configuration for joining. Raises ``ConfigurationError``."""
+        """Build the node's ``NetworkConfig``. Raises ``ConfigurationError``."""
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
         own["grace_period_s"] = self.grace_period_s
         own["store_limit_bytes"] = self.store_limit_bytes
@@ -137,7 +137,7 @@ class ClientSettings(CommonSettings):
     listen: str | None = None
 
     def network_config(self) -> NetworkConfig:
-        """The configuration for joining. Raises ``ConfigurationError``."""
+        """Build the client's ``NetworkConfig``. Raises ``ConfigurationError``."""
         config = CommonSettings.network_config(self).with_changes(client=True)
         if self.listen is None:
             return config
@@ -167,9 +167,9 @@ def keystore_of(config: NetworkConfig) -> Keystore:
 
 
 def local_addresses(config: NetworkConfig) -> list[str]:
-    """The addresses of this machine's nodes in this mesh, except workers, whose supervisor may have been killed."""
+    """Return the addresses of this machine's nodes in the mesh. Workers are skipped, because they may be orphans."""
     if config.mesh is None and config.join is not None:
-        return []  # the join string has the mesh's name and addresses
+        return []  # The join string provides the mesh's name and addresses.
     keystore = keystore_of(config)
     nodes = keystore.running() if keystore.exists() else []
     return [address for node in nodes if not is_worker_node(node.node_id) for address in node.addresses]
@@ -184,7 +184,8 @@ class Parser(argparse.ArgumentParser):
     def __init__(self, **keywords: Any) -> None:
         # An abbreviation could change its meaning when a similar flag is added.
         super().__init__(allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **keywords)
-        self._words: list[str] = []  # the arguments being parsed
+        # The arguments that are being parsed are kept for error messages.
+        self._words: list[str] = []
         if self.add_help:
             self.add_argument("--version", action="version", version=f"zmesh-agents {__version__}")
 
@@ -213,7 +214,8 @@ class Parser(argparse.ArgumentParser):
             self._check_known(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
         lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
-        while lists and unknown and not unknown[0].startswith("-"):  # argparse ends a list at the first option
+        # argparse ends a positional list at the first option, so append the words that follow the option.
+        while lists and unknown and not unknown[0].startswith("-"):
             word = self._get_value_or_fail(lists[0], unknown.pop(0))
             setattr(arguments, lists[0].dest, [*getattr(arguments, lists[0].dest), word])
         if unknown:
@@ -257,9 +259,11 @@ class Parser(argparse.ArgumentParser):
             return
         if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
             advice = f"; use '{_FOREIGN_COMMANDS[value]}' instead"
-        elif value in (*COMMANDS, "admit") and self.prog == "zmesh":  # ``admit`` is in ``zmesh.tools.node``
+        # ``admit`` is only in ``COMMANDS`` once ``zmesh.tools.node`` has been imported.
+        elif value in (*COMMANDS, "admit") and self.prog == "zmesh":
             advice = f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
-        elif f"{self.prog} {value}" in COMMANDS:  # typed at the node's prompt
+        # This case is a shell-only command that was typed at the node's prompt.
+        elif f"{self.prog} {value}" in COMMANDS:
             advice = f": run 'zmesh {self.prog} {value}' in a shell"
         else:
             advice = nearest(value, list(action.choices))
@@ -324,12 +328,14 @@ class Argument(msgspec.Struct, frozen=True):
     name: str
     help: str
     metavar: str = ""
-    parse: Callable[[str], Any] = check_utf_8  # raises ``NetworkError``
-    options: Mapping[str, Any] = {}  # further arguments for ``ArgumentParser.add_argument``
+    # This function converts the argument's text, and raises ``NetworkError`` if the text is invalid.
+    parse: Callable[[str], Any] = check_utf_8
+    # These keyword arguments are passed on to ``ArgumentParser.add_argument``.
+    options: Mapping[str, Any] = {}
 
     @property
     def parameter(self) -> str:
-        """The name of the function's parameter."""
+        """The name of the parameter through which the command's function receives this argument."""
         return str(self.options.get("dest", self.name.lstrip("-").replace("-", "_")))
 
     @property
@@ -391,9 +397,10 @@ class Command(msgspec.Struct, frozen=True):
     arguments: tuple[Argument | tuple[Argument, ...], ...] = ()
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
-    # If a running node has locked the files that ``on_disk`` needs, that node calls this like ``run``.
+    # If a running node has locked the files that ``on_disk`` needs, that node runs this function instead. It has the
+    # same signature as ``run``.
     in_node: Callable[..., Reports] | None = None
-    # If no node answers, this fallback is called like ``on_disk``.
+    # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
     # This is the JSON key for the list of reports at the prompt. It is empty if there is always one report.
     listed_as: str = ""
@@ -402,19 +409,19 @@ class Command(msgspec.Struct, frozen=True):
     has_prompt_options: bool = False
     # Only a running node of this machine can execute the command, so ``zmesh`` never joins the mesh for it.
     needs_node: bool = False
-    # Given the parsed arguments, this returns the names of the caller's files to read. ``run`` gets their contents by
-    # name, as ``files``.
+    # This function gets the parsed arguments, and returns the names of the files to read on the caller's side. ``run``
+    # receives their contents by name, in its parameter ``files``.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
-    # The command runs until interrupted. The prompt waits for each command, and so does not offer it.
+    # The command runs until it is interrupted. It is not available at the prompt, which it would block.
     is_endless: bool = False
 
     def all_arguments(self) -> Iterator[Argument]:
-        """All arguments, including those in tuples."""
+        """Yield all arguments, including those in mutually exclusive groups."""
         for each in self.arguments:
             yield from each if isinstance(each, tuple) else (each,)
 
     def parameters(self) -> set[str]:
-        """The names of the function's parameters."""
+        """Return the parameter names of the command's function."""
         return {argument.parameter for argument in self.all_arguments()}
 
     def add_arguments(self, parser: Parser) -> None:
@@ -428,7 +435,7 @@ class Command(msgspec.Struct, frozen=True):
                 each.add_to(parser)
 
     def values(self, parsed: argparse.Namespace) -> dict[str, Any]:
-        """The function's arguments, from argparse's result."""
+        """Convert argparse's result to keyword arguments for the command's function."""
         return {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
 
 
@@ -476,7 +483,7 @@ SWITCH = {"action": "store_true"}
 
 # Modules add their commands to this table when they are imported.
 COMMANDS: dict[str, Command] = {}
-# The first words of all commands, by task. Help and documentation list them in this order.
+# This groups the top-level commands by topic. The help and the manual list them in this order.
 TOPICS = {
     "everyday": ("functions", "call", "jobs", "members", "agents", "invite", "doctor"),
     "messages": (
@@ -529,14 +536,14 @@ OnDiskT = TypeVar("OnDiskT", bound=Callable[..., Iterable[Report] | None])
 
 
 def listed_commands() -> dict[str, Command]:
-    """``COMMANDS`` in the order in which they are shown, whichever module was imported first."""
+    """Return ``COMMANDS`` in the order of ``TOPICS``, regardless of the order in which modules were imported."""
     positions = {word: position for position, word in enumerate(word for words in TOPICS.values() for word in words)}
     listed = sorted(COMMANDS.values(), key=lambda each: positions[each.name.partition(" ")[0]])
     return {each.name: each for each in listed}
 
 
 def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
-    """Arrange items under the topics of their keys, which are the first words of commands."""
+    """Group items by help topic. Each key of ``items`` is the name of a top-level command."""
     arranged = {topic: [items[word] for word in words if word in items] for topic, words in TOPICS.items()}
     return {topic: found for topic, found in arranged.items() if found}
 

@@ -28,11 +28,16 @@ from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unhealthy
 from zmesh.tools.workers.heartbeat import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.process import WorkerProcess
 
-INTERRUPT_TIMEOUT_S: Final = 2.0  # The loop must run again this soon after the signal.
-EVICTION_TIMEOUT_S: Final = 5.0  # An unavailable store may delay the kill by this much.
-LATE_STOP_S: Final = 10.0  # Jobs are evicted this long after the grace period, before the shutdown watchdog exits.
+# A worker is killed unless its event loop runs again within this time after the interrupt signal.
+INTERRUPT_TIMEOUT_S: Final = 2.0
+# Before a worker is killed, its jobs are released in the store. That may delay the kill by at most this time.
+EVICTION_TIMEOUT_S: Final = 5.0
+# A stopping worker that is unresponsive this long after its grace period counts as hung. Its jobs are then released
+# before the shutdown watchdog ends the process.
+LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
-# A thread that wakes up this often is waiting for the GIL. Such a thread wakes every 5 ms, so load does not hide it.
+# A thread with this many wakeups during a sample is waiting for the GIL. Such a thread wakes every 5 ms, so it reaches
+# the threshold even on a loaded machine.
 GIL_WAKEUPS: Final = 10
 # A thread with this many CPU ticks per sample is computing. Waiting for the GIL takes only about one tick.
 COMPUTING_TICKS: Final = 4
@@ -41,7 +46,7 @@ WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py
 
 
 class HangMonitor:
-    """Reads one worker's heartbeat at the idle checks of the supervisor.
+    """Checks one worker's heartbeat periodically, from the supervisor process.
 
     At the hang timeout, a signal makes the worker dump its stacks and interrupt the blocking code. If the loop then
     runs again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
@@ -73,7 +78,7 @@ class HangMonitor:
             self._timers.remove(self._check)
 
     def _check(self, now: float) -> float:
-        # A longer gap means that the supervisor was suspended, and the worker probably too.
+        # Cap the elapsed time: a longer gap means that the supervisor was suspended, and probably the worker too.
         elapsed_s = min(now - self._checked_at, self._timers.idle_interval_s)
         self._checked_at = now
         tick = self._worker.timestamp(LOOP_OFFSET)
@@ -115,13 +120,15 @@ class HangMonitor:
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(thread, HANG_SIGNAL)  # Given the id of a thread, Linux prefers that thread.
+                # When ``kill`` is given a thread id, Linux prefers to deliver the signal to that thread.
+                os.kill(thread, HANG_SIGNAL)
             await asyncio.sleep(duration_s / len(threads))
         return os.pread(file, MAX_LINE_BYTES, start)
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client
-        self._worker.send_signal(signal.SIGSTOP)  # Its threads must not continue jobs that other workers claim.
+        # Freeze the worker first, so that its threads cannot continue jobs that other workers then claim.
+        self._worker.send_signal(signal.SIGSTOP)
         if strong.exists:
             with contextlib.suppress(NetworkError, TimeoutError):
                 await asyncio.wait_for(evict_jobs(strong, hang), EVICTION_TIMEOUT_S)
@@ -141,7 +148,8 @@ def _lock_waits(pid: int) -> dict[int, int]:
     waits = {}
     with contextlib.suppress(OSError, IndexError):
         for thread in (PROC / f"{pid}/task").iterdir():
-            if (reason := (thread / "wchan").read_text()) == "0" or "futex" in reason:  # A running thread has "0".
+            # ``wchan`` names the kernel function that a thread sleeps in, and is "0" for a running thread.
+            if (reason := (thread / "wchan").read_text()) == "0" or "futex" in reason:
                 waits[int(thread.name)] = int((thread / "status").read_bytes().split(b"\nvoluntary")[1].split()[1])
     return waits
 

@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 class _Default(Struct, frozen=True):
-    """Marks a setting that the program did not give, until ``NetworkConfig`` has read the variables and the file."""
+    """A placeholder for an omitted setting, until ``NetworkConfig`` has read the environment and the settings file."""
 
     value: Any
 
@@ -58,7 +58,7 @@ class _Default(Struct, frozen=True):
 
 
 def _unless_set(value: T) -> T:
-    """The default of a setting that a variable or a file can also give."""
+    """Mark a field's default as one that an environment variable or the settings file can override."""
     return cast("T", _Default(value))
 
 
@@ -89,7 +89,10 @@ class Timings(Struct, frozen=True):
     redial_interval_max_s: float = 30.0
     """The maximum of the exponential backoff between connection attempts."""
     least_wait_s: float = 0.0
-    """The minimum timeout for an answer from a peer or server. With 0, each wait has its own, mostly 1 to 5 s."""
+    """A lower bound for all timeouts that wait for a peer or server.
+
+    With 0, they keep their defaults, mostly 1 to 5 s.
+    """
 
 
 @exported_from("zmesh")
@@ -171,7 +174,10 @@ class NetworkConfig:
     voter: bool | None = _unless_set(None)
     """When this node may become a Raft voter: never (False), immediately (True), or once it is long-lived (None)."""
     voter_count: int | None = _unless_set(None)
-    """The maximum number of voters, which is odd. The mesh uses the largest. None means 5, or 3 on one machine."""
+    """The maximum number of Raft voters, which must be odd. None means 5, or 3 on a single machine.
+
+    If nodes have different values, the largest applies.
+    """
     relay: bool = _unless_set(True)
     """Whether to relay encrypted traffic for nodes that are not directly reachable, as behind a NAT."""
     idle_link_s: float = 300.0
@@ -181,9 +187,15 @@ class NetworkConfig:
     hang_timeout_s: float = _unless_set(25.0)
     """How long code may block the event loop before ``zmesh-node`` may treat it as hung. 0 means no limit."""
     store_limit_bytes: int | None = _unless_set(None)
-    """The size at which the store refuses new work; the same on all nodes. None: 2 GiB, or 90% of etcd's quota."""
+    """The size at which the store refuses new work. Use the same value on all nodes.
+
+    None means 2 GiB, or 90% of etcd's quota.
+    """
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
-    """Internal. The fields set by a variable or file. Several nodes may read these, so they fix no name or port."""
+    """Internal. The names of the fields that came from environment variables or the settings file.
+
+    Several nodes may read the same values, so a node name or port from there is not binding.
+    """
 
     def __post_init__(self) -> None:
         left_out = [each.name for each in fields(self) if isinstance(getattr(self, each.name), _Default)]
@@ -281,7 +293,7 @@ def _unpickle(config: NetworkConfig, state: list[object]) -> None:
         object.__setattr__(config, name, value)
 
 
-NetworkConfig.__setstate__ = _unpickle  # type: ignore[attr-defined]  # before 3.11.4, dataclass replaces a method
+NetworkConfig.__setstate__ = _unpickle  # type: ignore[attr-defined]  # Before 3.11.4, dataclass overwrites it.
 
 
 def _value_of_field(name: str, value: object, default: object) -> object:
@@ -292,7 +304,8 @@ def _value_of_field(name: str, value: object, default: object) -> object:
         return value
     setting = _SETTINGS_OF_FIELDS[name]
     if value is None and setting.kind in (ValueKind.TEXT, ValueKind.LIST, ValueKind.DIRECTORY):
-        value = default  # None means the default here, as in ``home=os.environ.get("DATA")``
+        # None selects the default, so that ``home=os.environ.get("DATA")`` works.
+        value = default
     return None if value is None and default is None else setting.read(value, name)
 
 
@@ -308,7 +321,7 @@ class HeartbeatTimings(Struct, frozen=True):
     interval_s: float
     # After this much silence, the node is polled and its port is probed.
     suspect_after_s: float
-    # After this much silence, the node is reported to the view leaders, which decide about removals.
+    # After this much silence, the node is reported to the view leaders: the nodes that decide membership changes.
     accuse_after_s: float
 
     def __post_init__(self) -> None:
@@ -352,22 +365,25 @@ class MembershipSettings(Struct, frozen=True):
     # These timings apply in larger meshes, where each node watches about eight others.
     wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)
     near_size: int = 32
-    # In a large mesh, this many observers must agree, so that two faulty nodes cannot evict a member.
+    # In a large mesh, this many of a member's monitors must agree to remove it, so that two faulty nodes cannot.
     quorum: int = 3
-    # Of the observers that answer a view leader, this fraction must agree.
+    # To remove a member, this fraction of the monitors that answer must agree that it has failed.
     agreement: float = 0.75
     # This timeout replaces ``accuse_after_s`` for a silent node whose machine still answers.
     frozen_after_s: float = 8.0
-    probe_wait_s: float = 0.6  # how long a machine may take to answer a probe of its port
-    ask_wait_s: float = 0.8  # how long a view leader waits for the other observers, and for the accused node
-    hold_s: float = 2.5  # the longest time that a view leader waits for undecided suspects
-    # A view leader waits longer for suspects with lossy links, which are not urgent, to batch them into one view.
+    # A machine has this long to answer a probe of its port.
+    probe_wait_s: float = 0.6
+    # The node that decides a removal (the view leader) waits this long for the suspect and its monitors to answer.
+    ask_wait_s: float = 0.8
+    # The view leader delays a membership change by at most this time while other suspects are still undecided.
+    hold_s: float = 2.5
+    # Suspects with lossy links are not urgent, so the view leader waits this long to remove them in one batch.
     lossy_hold_s: float = 5.0
-    # Each view leader gives the preceding leader this long to decide.
+    # Each backup view leader waits this long for the leader before it, and then decides in its place.
     takeover_s: float = 1.0
-    # Joins, leaves and changes are collected for this long, so that one view contains several of them.
+    # Joins, leaves and updates are collected for this long, so that one membership change contains several of them.
     batch_s: float = 0.05
-    # The collection time grows up to this limit while views follow each other quickly in a large mesh.
+    # ``batch_s`` grows up to this limit while the membership of a large mesh changes rapidly.
     batch_max_s: float = 3.0
     # A burst of joins is held until no further join has arrived for this long.
     join_quiet_s: float = 0.5
@@ -378,7 +394,7 @@ class MembershipSettings(Struct, frozen=True):
     hello_interval_s: float = 1.0
     # A node tries to reach a removed member at this interval, which is halved in large meshes.
     reunion_interval_s: float = 4.0
-    # A node that was removed alone needs stable contact for this long before it returns.
+    # A node that was removed individually must stay reachable for this long before it is readmitted.
     steady_s: float = 30.0
     forget_after_s: float = 600.0
 
@@ -480,7 +496,7 @@ class TlsFiles:
     """The PEM files for TLS connections to etcd or Consul."""
 
     cacert: Path | None = None  # None selects the system's certificate authorities.
-    cert: Path | None = None  # the client certificate
+    cert: Path | None = None  # This is the client certificate.
     key: Path | None = None  # None means that the key is in ``cert``.
 
     def named(self) -> dict[str, Path]:
@@ -804,7 +820,7 @@ Value = str | Path | bool | int | float | tuple[str, ...]
 
 
 class Setting(Struct, frozen=True):
-    """One setting, with its flag, variable and key."""
+    """One setting, which can be given as a command-line flag, an environment variable or a key in the settings file."""
 
     key: str
     help: str = ""
@@ -857,7 +873,7 @@ class Setting(Struct, frozen=True):
 
 def _directory(path: str | bytes, source: str) -> Path:
     text = os.fsdecode(path)
-    if not text.strip():  # an empty path would mean the current directory
+    if not text.strip():  # An empty path would mean the current directory.
         raise ConfigurationError(f"{source}: the directory name must not be empty")
     try:
         return Path(text).expanduser()
@@ -869,10 +885,10 @@ def _directory(path: str | bytes, source: str) -> Path:
 
 
 def user_path(text: str) -> Path:
-    """Expand ``~`` in a path. Variables and the prompt need this, because no shell has expanded it there."""
+    """Expand ``~`` in a path from an environment variable or the node's prompt, where no shell has expanded it."""
     try:
         return Path(text).expanduser()
-    except RuntimeError:  # there is no such user, so the file name may begin with ~
+    except RuntimeError:  # No such user exists, so treat the ~ as part of the file name.
         return Path(text)
 
 
@@ -1017,7 +1033,8 @@ COMMON_SETTINGS = (
         "discovery service: consul://HOST, etcd://HOST,HOST or dns://NAME; may be repeated",
         ValueKind.LIST,
         metavar="URL",
-        separator=r",(?=\s*[A-Za-z]+://)",  # the members of an etcd are separated by commas too
+        # Split only before a URL scheme, because the hosts within an etcd URL are separated by commas too.
+        separator=r",(?=\s*[A-Za-z]+://)",
         parse=_validated_by(parse_discovery_address),
     ),
     Setting(
@@ -1193,7 +1210,8 @@ NODE_SETTINGS = _NODE_ONLY + COMMON_SETTINGS
 CLIENT_SETTINGS = COMMON_SETTINGS + _CLIENT_ONLY
 ALL_SETTINGS = _NODE_ONLY + COMMON_SETTINGS + _CLIENT_ONLY
 
-_PROGRAM_ONLY = (  # settings that only ``NetworkConfig`` has
+# These settings exist only in ``NetworkConfig``, and have no flag or environment variable.
+_PROGRAM_ONLY = (
     Setting("client", kind=ValueKind.SWITCH),
     Setting("window_bytes", kind=ValueKind.SIZE),
     Setting("max_message_bytes", kind=ValueKind.SIZE),
@@ -1205,7 +1223,7 @@ _SETTINGS_OF_FIELDS = {
     {"name": "node_id"}.get(setting.key, setting.key): setting for setting in (*ALL_SETTINGS, *_PROGRAM_ONLY)
 }
 
-# The defaults of all settings that a variable or a file can give, for nodes that must ignore variables and files.
+# Passing these defaults to ``NetworkConfig`` makes it ignore environment variables and the settings file.
 PLAIN_SETTINGS: dict[str, Any] = {
     each.name: each.default.value for each in fields(NetworkConfig) if isinstance(each.default, _Default)
 }
@@ -1282,7 +1300,7 @@ def _text_of(path: str) -> str:
         data = user_path(path).read_bytes()
     except OSError as error:
         raise ConfigurationError(f"cannot read the configuration file {path}: {error.strerror}") from None
-    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell writes UTF-16
+    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell writes UTF-16.
     try:
         return re.sub("\r\n?", "\n", data.decode("utf-16" if is_utf_16 else "utf-8-sig"))
     except UnicodeDecodeError as error:

@@ -68,11 +68,11 @@ class Holder(Struct, frozen=True):
 
 
 class Drainable(Protocol):
-    """Work of a higher layer, such as jobs, that moves to other nodes when this node is drained."""
+    """Work that moves to other nodes when this node is drained. Higher layers, such as jobs, implement this."""
 
     @property
     def unfinished(self) -> int:
-        """How much work is still running on this node."""
+        """The number of work items, such as jobs, that are still running on this node."""
 
     def nodes_changed(self) -> None:
         """React to nodes that have died, restarted or returned."""
@@ -81,13 +81,13 @@ class Drainable(Protocol):
         """Take no new work, and begin to hand over what is running."""
 
     def resume(self) -> None:
-        """Take work again."""
+        """Accept new work again, after ``drain``."""
 
     def begin_shutdown(self, grace_s: float) -> None:
-        """The node will leave within ``grace_s``, and running work may use that time. ``drain`` follows."""
+        """Allow running work up to ``grace_s`` to finish before the node shuts down. ``drain`` is called next."""
 
     async def leave(self, timeout_s: float) -> None:
-        """Hand everything over, because the node leaves."""
+        """Hand all remaining work over to other nodes, because this node is shutting down."""
 
 
 # These events can change whether a node counts as dead.
@@ -142,7 +142,7 @@ class Coordination(Locks):
         self._has_left = False
 
     def leader(self, group: str) -> Election:
-        """The election of a leader for a group of agents. Raises ``UsageError``."""
+        """Return the leader election with this group name. Raises ``UsageError`` if the name is invalid."""
         return Election(self._store, f"~leader/{checked_lock_name(group)}/")
 
     async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
@@ -170,7 +170,7 @@ class Coordination(Locks):
         return self._partitions.status
 
     def watch(self) -> AsyncIterator[MeshStatus]:
-        """Yield the status now, and then each new one: when nodes are cut off, and when they are back."""
+        """Yield the mesh's current status, and a new status whenever nodes become unreachable or return."""
         self._thread.check()
         return self._partitions.watch()
 
@@ -264,7 +264,7 @@ class Coordination(Locks):
             singleton.begin()
             try:
                 await singleton.known()
-            # The caller gets no handle, and so could not stop the singleton.
+            # If this call fails, the caller gets no handle to stop the singleton with, so stop it here.
             except BaseException:
                 await singleton.stop()
                 raise
@@ -339,7 +339,7 @@ class Coordination(Locks):
         self._mailboxes[agent.agent_id].make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_draining)
-        # The caller gets no handle, so undo the registration.
+        # If this call fails, the caller gets no handle to close, so undo the registration here.
         except BaseException:
             del self._keyed[name]
             await keyed.close()
@@ -356,7 +356,10 @@ class Coordination(Locks):
             )
 
     def renumbered(self) -> None:
-        """Internal. Offer keyed agents under the node's new incarnation, because the old one counts as gone."""
+        """Internal. Re-register the keyed agents after this node's incarnation number has changed.
+
+        Other nodes treat the old incarnation as a process that has exited.
+        """
         for keyed in self._keyed.values():
             keyed.rename(self._processes.own())
 
@@ -392,7 +395,7 @@ class Coordination(Locks):
 
     @property
     def unfinished(self) -> int:
-        """Internal. The number of running singletons and jobs, and of slots of keyed agents, on this node."""
+        """Internal. The number of singletons, jobs and keyed-agent shards that this node still runs."""
         singletons = self._singletons.values()
         keyed = self._keyed.values()
         jobs = sum(each.unfinished for each in self._drainables)
@@ -418,7 +421,7 @@ class Coordination(Locks):
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
     def resume(self) -> None:
-        """Internal. Offer all work again."""
+        """Internal. End draining, so that this node accepts jobs, singletons and keyed agents again."""
         self._is_draining = False
         for work in self._drainables:
             work.resume()
@@ -455,7 +458,10 @@ def processes_of(coordination: Coordination) -> ProcessDirectory:
 
 
 def add_drainable(coordination: Coordination, work: Drainable) -> bool:
-    """Have work drained and resumed with the node. Returns whether the node is drained now. Raises ``NotJoined``."""
+    """Register work to be drained and resumed together with the node.
+
+    Returns whether the node is currently draining. Raises ``NotJoined``.
+    """
     coordination._check_joined()
     coordination._drainables.append(work)
     coordination._watch_nodes_once()

@@ -18,7 +18,8 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# This module is imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
+if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
 
 logger = logging.getLogger("zmesh")
@@ -38,7 +39,7 @@ class GracePeriod:
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
-        """``settling_s`` is how long it takes until all nodes know an announcement."""
+        """``settling_s`` is the time that an announcement needs to reach all nodes."""
         self._plane = plane
         self._registry = registry
         self._drainer = drainer

@@ -52,18 +52,21 @@ class CallBackend(Protocol):
     options: dict[str, Any]
 
     async def parameters(self) -> list[str]:
-        """The parameters of a function that is known by its name alone."""
+        """Fetch the parameter names of a function that the caller knows only by name."""
 
     async def description(self) -> FunctionInfo | None:
-        """The description of a function that is known by its name alone, if a worker gives it soon."""
+        """Fetch the description of a function that the caller knows only by name, or None if no worker answers soon."""
 
     async def call(self, payload: bytes) -> Any: ...
 
     def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
-        """Yield a stream's items. A callable ``payload`` is awaited at the start, which saves a wrapping generator."""
+        """Yield a stream's items. ``payload`` is the encoded arguments, or a coroutine function that returns them."""
 
     async def call_in_map(self, payload: bytes) -> Any:
-        """Return a result, or a stream's items as a list. The call needs its own task, and has no queue timeout."""
+        """Make one call for ``map``, and return its result, or a stream's items as a list.
+
+        Run each such call in its own task. Its wait for a concurrency slot has no timeout.
+        """
 
     async def call_all(self, payload: bytes) -> dict[str, Any]: ...
 
@@ -73,11 +76,11 @@ class CallBackend(Protocol):
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend: ...
 
     def outage_limit_s(self, elapsed_s: float) -> float:
-        """How much longer a job may wait for a worker. Only a timeout that the user has set limits that."""
+        """Return how much longer a calling job may wait for a worker. Only an explicit timeout limits the wait."""
 
 
 class BaseRemote(FunctionProxy, RemoteFunction):
-    """The implementation of all remotes."""
+    """The base class of ``Remote`` and ``RemoteStream``, which encodes calls and passes them to a backend."""
 
     def __init__(self, backend: CallBackend) -> None:
         """Internal. Only zmesh creates these objects."""

@@ -46,8 +46,8 @@ logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
-# While the mesh has a policy, this is the server of the running function. The function's own calls are sent from that
-# server's agent, so that they have the agent's rights.
+# This is the server of the function that is currently running. It is only set if the mesh has an access policy. Calls
+# that the function makes are sent from that server's agent, so that they have the agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Invocation], object]
@@ -99,7 +99,8 @@ class FunctionServer:
         fields["job_options"] = {name: value for name, value in given.items() if value is not None}
         if not fields["job_options"]:
             del fields["job_options"]
-        self._description = msgspec.json.encode(fields, enc_hook=str)  # ``serve`` validates the options later
+        # ``enc_hook`` tolerates invalid options here, because ``serve`` validates them later.
+        self._description = msgspec.json.encode(fields, enc_hook=str)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
         self.slots: Slots | None = None
         if options.concurrency:
@@ -115,7 +116,7 @@ class FunctionServer:
             network,
             runtime.incidents,
         )
-        # The outermost function decides: a plain decorator around an ``async def`` may block, too.
+        # Decorators are deliberately not unwrapped: a synchronous wrapper around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
         # A direct call skips ``_run``, because it needs no concurrency slot, context or middleware.
@@ -125,7 +126,7 @@ class FunctionServer:
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
     async def _handle(self, message: ReceivedMessage) -> Any:
-        """Answer a call: with bytes, or with the items of a stream."""
+        """Handle a call, and return the encoded result, or an async generator of a stream's items."""
         payload = message.payload
         signature = self.signature
         if message.message_type is BROADCAST and message.group is None:
@@ -183,7 +184,7 @@ class FunctionServer:
         return call
 
     def reply_with(self, result: object, message: ReceivedMessage, began: float) -> bytes:
-        """Serialize a result, and count its call."""
+        """Serialize a result, and record the call in the function's statistics."""
         try:
             reply = self.signature.write_reply(result, message.payload)
         except Exception:
@@ -193,7 +194,7 @@ class FunctionServer:
         return reply
 
     def fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
-        """Count a call that has raised. If the caller should get a different exception, raise that exception."""
+        """Record a failed call in the statistics. If the caller should get a different exception, raise that one."""
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
         elif isinstance(error, self.raises):
@@ -351,7 +352,7 @@ class FunctionServer:
                 await items.aclose()
 
     async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
-        """All items as one MessagePack array, for a caller that wants one answer."""
+        """Collect a stream's items into one MessagePack array, for a caller that expects a single reply."""
         parts = []
         size = 0
         async with aclosing(items):
@@ -367,7 +368,10 @@ class FunctionServer:
 
 
 class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
-    """A call of a plain function: a ``WorkItem`` for its thread, and a ``DeferredReply`` for its mailbox."""
+    """A call of a synchronous function that runs without an asyncio task.
+
+    The thread pool uses this object as a ``WorkItem``, and the mailbox uses it as a ``DeferredReply``.
+    """
 
     server: FunctionServer
     function: Callable[..., Any]
@@ -399,7 +403,8 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         if work is not None:
             self.work = None
             self.on_done(work, self)
-            self.outcome = None, None  # The traceback of an error leads back to this object.
+            # Break the reference cycle between this object and an error's traceback.
+            self.outcome = None, None
         else:
             release_locals(self.outcome[1])
         if self.ended is not None:
@@ -428,7 +433,8 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
         except BaseException as failure:
             self.server.fail(failure, self.message, self.began)
             raise
-        if issubclass(type(result), Awaitable):  # a decorator has hidden an ``async def``
+        # A synchronous decorator around an ``async def`` returns an awaitable.
+        if issubclass(type(result), Awaitable):
             return self._await_result(result)
         return self.context.run(self.server.reply_with, result, self.message, self.began)
 

@@ -47,7 +47,8 @@ LOOP_TIMEOUT_S: Final = 5.0
 JOBS_TIMEOUT_S: Final = 2.0
 # Job metrics are exported for at most this many functions.
 MAX_FUNCTIONS: Final = 200
-# Counters that share one metric. The rest of their name, after the prefix, becomes a label.
+# Counters with one of these prefixes share a metric, and the rest of their name becomes a label value. Each prefix maps
+# to (metric name, label name, help text).
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
@@ -91,7 +92,7 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 
 
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
-    """Measure the store and count the mesh's jobs, for ``exposition``. Empty while the store does not answer."""
+    """Refresh the store's size, and return the mesh's job counts. The list is empty if the store does not answer."""
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
             await network.state.strong_usage()
@@ -101,7 +102,7 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
 
 
 def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
-    """The metrics of the node and of the program, in Prometheus's format, with their media type.
+    """Return the metrics of the node and the program in Prometheus's format, together with the media type.
 
     ``accept`` is the request's Accept header.
     """
@@ -166,7 +167,7 @@ class MeshCollector(Collector):
         def work(_: object) -> None:
             try:
                 answer.set_result(_metrics(self._network, self._jobs))
-            except Exception as error:  # noqa: BLE001  # raised in the calling thread
+            except Exception as error:  # noqa: BLE001  # The error is raised again in the calling thread.
                 answer.set_exception(error)
 
         if self._loop.is_closed():
@@ -256,7 +257,7 @@ def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, 
 
 
 def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metric]:
-    """Every node reports the job counts of the whole mesh."""
+    """Yield the job metrics. Every node reports the counts of the whole mesh."""
     labels = [*node, "function"]
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
@@ -318,7 +319,7 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
 
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    """The number of nodes and agents in each state, as this node sees them."""
+    """Yield the number of nodes and agents in each state as this node sees them, and the relay and overload gauges."""
     listed = network.registry.nodes()
     relayed = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
     yield _gauge(
@@ -350,7 +351,7 @@ def _store_usage(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Met
 
 
 def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    """The size of the node's files, and the free space on their disk."""
+    """Yield the sizes of the node's files, and the free space on their disk."""
     home = network.config.home
     family = GaugeMetricFamily("zmesh_disk_bytes", "Size of the node's files.", labels=[*node, "content"])
     for content, path in _files(Keystore(home, network.info().mesh), network.node_id).items():
@@ -359,7 +360,7 @@ def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     try:
         free = shutil.disk_usage(home).free
     except OSError:
-        return  # a simulated node has no disk
+        return  # A simulated node has no disk.
     yield _gauge("zmesh_disk_free_bytes", "Free disk space in the node's data directory.", free, node)
 
 

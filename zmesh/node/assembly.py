@@ -55,7 +55,8 @@ from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles
 from zmesh.state.lazy_start import LazyStart, load_state
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# These modules are imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
+if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
     from zmesh.state.state import StateHost
 
@@ -92,7 +93,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The relays that forward traffic to this node, for peers that cannot connect directly."""
 
 
-# Free disk space is checked once per this many idle intervals of ``Timers``.
+# Free disk space is checked at this multiple of the node's idle timer interval.
 DISK_CHECK_INTERVALS: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
 # After a failed start, each component gets this long to close.
@@ -136,7 +137,7 @@ class Node:
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
-        # The control plane sends no notice before ``start``, and by then ``_member_events`` exists.
+        # ``_member_events`` does not exist yet, but the callback is not called before ``start``.
         self._environment = environment.open(config, home, lambda notice: self._member_events.notify(notice))
         try:
             self._make_foundation()
@@ -190,7 +191,8 @@ class Node:
             registry=self.registry,
             auditor=self.auditor,
             one_way_diagnosis=self.one_way_diagnosis,
-            agent_records=lambda: self.agent_manager.records(),  # the agent manager is created later
+            # These are lambdas, because the agent manager is created later.
+            agent_records=lambda: self.agent_manager.records(),
             is_starting=lambda agent_id: self.agent_manager.health.is_starting(agent_id),
         )
         self.peer_finder = PeerFinder(
@@ -247,7 +249,7 @@ class Node:
         )
 
     def _make_membership(self) -> None:
-        """Create the parts that join the mesh and follow its members."""
+        """Create the parts that join the mesh and track its membership."""
         self._member_events = MemberEventHandler(
             self._loop,
             self.plane,
@@ -393,7 +395,7 @@ class Node:
     # -- start and stop ------------------------------------------------------------------------------------------------
 
     async def start(self, addresses: Sequence[str]) -> None:
-        """Start serving, and searching for other nodes."""
+        """Start all components, and begin to discover other nodes."""
         await self.policy.start(self._environment.policy())
         self.peer_finder.join_addresses = addresses
         self.own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
@@ -431,7 +433,8 @@ class Node:
         if not self.config.client and identity.certificate:  # A simulated node has no certificate.
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:
-            from zmesh.node.files.redaction import StoppedNodeCleaner  # see ``zmesh/state/lazy_start.py``
+            # This import is deferred, so that clients start faster.
+            from zmesh.node.files.redaction import StoppedNodeCleaner
 
             cleaner = StoppedNodeCleaner(
                 identity.node_id, self.home.directory, self.state_host, self.access, self._roles_of, self._incidents
@@ -488,7 +491,7 @@ class Node:
             await self.inventory.leave()
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
-            # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
+            # The count includes internal messages. Agents' lost messages are reported separately, with their causes.
             logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
@@ -546,7 +549,7 @@ class Node:
         return self._environment.local_address
 
     def info(self) -> NetworkInfo:
-        """See ``AgentNetwork.info``."""
+        """Return this node's identity, addresses and discovery status."""
         identity = self.home.identity
         return NetworkInfo(
             node_id=identity.node_id,
@@ -564,11 +567,11 @@ class Node:
         )
 
     def problems(self) -> list[Incident]:
-        """See ``AgentNetwork.problems``."""
+        """Return this node's ongoing faults, the oldest first."""
         return sorted((*self._incidents.problems(), *self._environment.problems()), key=lambda problem: problem.at_ms)
 
     def statistics(self) -> Statistics:
-        """See ``AgentNetwork.statistics``."""
+        """Return a snapshot of this node's counters and gauges."""
         plane = self.plane
         unfinished = self.drainer.unfinished()
         is_voter, leader = (False, "") if self._state_host is None else self._state_host.strong_membership()
@@ -599,7 +602,7 @@ class Node:
         )
 
     async def ping(self, node_id: str, timeout_s: float) -> float:
-        """See ``AgentNetwork.ping``."""
+        """Return the round-trip time to a node, in seconds."""
         if node_id not in self.registry.names() and node_id != self.record.node_id:
             raise UsageError(f"there is no node {node_id!r} in the mesh{nearest(node_id, self.registry.names())}")
         began = self.plane.runtime.clock()
@@ -615,7 +618,7 @@ class Node:
         return self._environment.transports.wall_ns() // 1_000_000
 
     def _revocation_of(self, node_id: str) -> str:
-        """Why a node that is still listed was revoked; "" if it was not. Raises ``KeystoreError``."""
+        """Return why a node in the registry was revoked, or "" if it was not. Raises ``KeystoreError``."""
         certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
         return self._revocations.revocation_of(certificate) if certificate else ""
@@ -637,7 +640,7 @@ class Node:
         self._report(incident)
 
     def _handle_control_notice(self, notice: ControlNotice) -> None:
-        """Handle a notice before the registry gets it."""
+        """Handle an event from the control plane, before the registry is updated with it."""
         self.auditor.control_notice(notice)
         self.inventory.control_notice(notice)
         if isinstance(notice, RolesNotice):
@@ -660,7 +663,7 @@ class Node:
         self.own_record.change(certificate=identity.certificate, authority=self.home.authority_part())
 
     def bump_incarnation(self, above: int) -> None:
-        """Take a greater incarnation, because the mesh remembers a later start of this node."""
+        """Raise this node's incarnation number, because other nodes remember a higher number for its name."""
         if self.own_record.bump_incarnation(above):
             self.coordination.renumbered()
 
@@ -668,7 +671,8 @@ class Node:
         self.plane.runtime.tasks.spawn(self._report_duplicate_agent_id(agent_id, other))
 
     async def _report_duplicate_agent_id(self, agent_id: int, other: str) -> None:
-        await asyncio.sleep(self._settling_s)  # an agent that moves is listed on both nodes for a moment
+        # Wait before reporting, because an agent that moves is briefly listed on both nodes.
+        await asyncio.sleep(self._settling_s)
         if any(agent_id not in self.registry.agents_of(node) for node in (self.record.node_id, other)):
             return
         is_ours = self.registry.home_of(agent_id) == self.record.node_id

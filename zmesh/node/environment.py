@@ -32,9 +32,11 @@ from zmesh.transport.interfaces import BroadcastSigning, Loads, Transports
 class CertificateIssuer(NamedTuple):
     """A node that can issue certificates to others."""
 
-    address: str  # "tcp://HOST:PORT"
-    is_founding: bool  # True if the node has the root CA key, and not only a delegation
-    # If there is no direct path to the node, this calls ``ControlPlaneApi.port_forwards``.
+    # The address has the form "tcp://HOST:PORT".
+    address: str
+    # This is True if the node has the root CA key, and False if it only has a delegation.
+    is_founding: bool
+    # If the node cannot be reached directly, this returns local addresses that forward to it through relays.
     port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = None
 
 
@@ -70,13 +72,13 @@ class NodeHome(Protocol):
         """The last known voters of the Raft store, which the nodes of this machine share."""
 
     def strong_founder(self) -> tuple[bytes, str]:
-        """The id of the Raft store's group, and the name of its founding node, on the machine that founded the mesh.
+        """Return the Raft group's id and the name of its first node, on the machine that created the mesh.
 
         Raises ``KeystoreError``. Blocks.
         """
 
     def idle_journals(self) -> Mapping[str, Path]:
-        """The files with durable messages of this machine's nodes that are not running, by node name. Blocks."""
+        """Return the durable-message files of this machine's stopped nodes, by node name. This does blocking I/O."""
 
     @property
     def incarnation(self) -> int:
@@ -86,28 +88,31 @@ class NodeHome(Protocol):
         """
 
     def bump_incarnation(self, above: int) -> int:
-        """Take an ``incarnation`` above both the present one and ``above``, and return it. Raises ``KeystoreError``."""
+        """Raise ``incarnation`` above its current value and ``above``, and return it. Raises ``KeystoreError``."""
 
     def has_authority(self) -> bool:
         """Whether this machine has the root CA key."""
 
     def authority(self) -> Authority:
-        """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine is not a CA."""
+        """Return the certificate authority, which issues invitations. Raises ``KeystoreError`` on a non-CA machine."""
 
     def open_rulings(self) -> Rulings:
-        """The revocation list, as far as this machine knows it. Raises ``KeystoreError``. Blocks."""
+        """Open this machine's copy of the revocation list. This does blocking I/O, and raises ``KeystoreError``."""
 
     def administration(self) -> Administration:
-        """The part of the authority that decides who is a member. Raises ``KeystoreError`` as ``authority`` does.
+        """Return the part of the certificate authority that decides who is a member.
 
-        Blocks.
+        This does blocking I/O. Raises ``KeystoreError`` if this machine is not a CA.
         """
 
     def inventory(self) -> Inventory | None:
-        """This machine's list of the mesh's machines, or None if it stores none. Raises ``KeystoreError``. Blocks."""
+        """Return this machine's list of the mesh's machines, or None if it stores none.
+
+        This does blocking I/O. Raises ``KeystoreError``.
+        """
 
     def is_alone(self) -> bool:
-        """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
+        """Whether the mesh was created on this machine, and no other machine has joined it. This does blocking I/O."""
 
     def local_nodes(self) -> Sequence[RunningNode]:
         """The nodes that are running on this machine, including this node. A crashed node may still be listed."""
@@ -122,7 +127,7 @@ class NodeHome(Protocol):
         """Announce this node's addresses to the other nodes of this machine."""
 
     def authority_part(self) -> AuthorityPart:
-        """Whether this machine has the root CA key, a delegation, or neither. Blocks."""
+        """Return whether this machine has the root CA key, a delegation, or neither. This does blocking I/O."""
 
     async def keep_renewed(
         self,
@@ -158,16 +163,19 @@ class ControlPlaneApi(Protocol):
         """Expect these nodes to start and dial this node, so that many can be admitted in one membership change."""
 
     def find(self, node_id: str) -> None:
-        """Find a route to a member that a message is waiting for. A notice reports the address at which it answered."""
+        """Search for a route to a member, because a message is waiting. A ``ControlNotice`` reports the result."""
 
     def refresh_rulings(self) -> None:
-        """Announce rulings of the authority that were stored on this machine."""
+        """Send other nodes the CA's signed decisions, such as revocations, that were stored on this machine."""
 
     def rulings_digest(self, node_id: str) -> int:
-        """The digest of this node's rulings, or of a neighbour's as of its last heartbeat; 0 for any other node."""
+        """Return a digest of the CA decisions, such as revocations, that a node knows.
+
+        A neighbour's digest comes from its last heartbeat. For other remote nodes, the result is 0.
+        """
 
     def check(self, node_id: str) -> None:
-        """Check the path to a member that does not acknowledge messages. A neighbour is polled until it is heard."""
+        """Check the path to a member that does not acknowledge messages. A neighbour is polled until it answers."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
@@ -188,13 +196,13 @@ class ControlPlaneApi(Protocol):
         """The time of a node's last sign of life, in ms since the epoch."""
 
     def may_be_busy(self, node_id: str) -> bool:
-        """Whether a member has a busy limit, and nothing but its silence suggests that it has failed."""
+        """Whether a silent member may only be busy: it has announced that it may stall, and shows no other failure."""
 
     def longest_stall_s(self) -> float:
         """An upper bound of the longest time for which this node could send no heartbeats."""
 
     def awaited(self) -> set[str]:
-        """The names or addresses of nodes that have answered or are members, but that no notice has reported yet.
+        """Return the names or addresses of nodes that are known to exist, but not yet reported to the event loop.
 
         Nodes that turn out to be unreachable are not among them.
         """
@@ -210,15 +218,15 @@ class DiscoveryService(Protocol):
     """Finds other nodes, and connects to them."""
 
     async def start(self) -> None:
-        """Start searching. Faults of the machine or the network raise nothing here."""
+        """Start discovering nodes. Failures of the machine or the network do not raise an exception here."""
 
     async def stop(self) -> None:
         """Stop searching."""
 
     async def wait_for_listing(self) -> bool:
-        """Wait until a server has listed other nodes, or all have answered or failed.
+        """Wait until a discovery server has listed other nodes, or all servers have answered or failed.
 
-        Returns whether there are others.
+        Returns whether other nodes were listed.
         """
 
     async def update_pairing_port(self, port: int) -> None:
@@ -241,7 +249,7 @@ class OpenEnvironment(Protocol):
 
     @property
     def local_address(self) -> tuple[str, int]:
-        """Where programs of this machine reach the node. Its record may have another host, and a mapped port."""
+        """The address at which local programs reach the node. The advertised host and port may differ."""
 
     def problems(self) -> list[Incident]:
         """The current problems of the control plane and of the transports."""
@@ -250,14 +258,14 @@ class OpenEnvironment(Protocol):
         """How often the control plane and the transports have reported each kind of incident."""
 
     def policy(self) -> PolicyOrder | None:
-        """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
+        """Return the access policy that was stored at startup. A ``PolicyNotice`` reports each later change."""
 
     @property
     def signer(self) -> BroadcastSigning:
         """Signs this node's broadcasts, and checks those of others."""
 
     def make_record(self) -> NodeRecord:
-        """The first version of this node's record."""
+        """Create the initial record with which this node describes itself to the mesh."""
 
     def new_discovery(
         self,
@@ -267,10 +275,10 @@ class OpenEnvironment(Protocol):
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> DiscoveryService:
-        """Create discovery from these addresses and the configured methods. ``nearby`` gets nodes of other meshes."""
+        """Create the discovery service, with ``addresses`` as seeds. ``nearby`` is called for nodes of other meshes."""
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
-        """Start the control plane, which announces ``record``. ``timers`` reveal a blocked event loop."""
+        """Start the control plane, which announces ``record``, and uses ``timers`` to detect a blocked event loop."""
 
     async def stop_control(self) -> None:
         """Announce that this node leaves, and stop the control plane."""
@@ -283,7 +291,7 @@ class OpenEnvironment(Protocol):
 
 
 class Environment(Protocol):
-    """Provides a node's home, and opens its sockets."""
+    """Provides a node's keys and files, and opens its sockets."""
 
     async def claim_home(self, config: NetworkConfig) -> NodeHome:
         """Become a member of the mesh as configured. If cancelled, this leaves nothing running.

@@ -389,8 +389,8 @@ class CertificateRenewal:
     once half of its lifetime is over. If none can be reached until it expires, the machine needs a new join string. A
     running node then finds the new certificate in its key directory.
 
-    ``renewed`` is called on the event loop after the claim has a new certificate, or this machine's share in the
-    authority has changed. ``issuers`` returns the reachable nodes that hold the authority.
+    ``renewed`` is called on the event loop after the claim has a new certificate, or this machine's delegation from the
+    certificate authority has changed. ``issuers`` returns the reachable nodes that hold the authority.
     """
 
     def __init__(

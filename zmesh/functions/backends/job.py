@@ -28,12 +28,15 @@ from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# The first read of ``result`` gets at least this long, however short the caller's timeout is.
+# The first read of a job's result may take at least this long, however short the caller's timeout is.
 MIN_READ_TIMEOUT_S: Final = 1.0
 
 
 class LocalJob:
-    """The ``JobBackend`` of a node. Each call looks up the function's store, so that a handle survives a rejoin."""
+    """Implements a job handle in a process that runs a node.
+
+    Each call looks up the function's ``JobStore`` again, so that the handle still works after the node rejoins.
+    """
 
     def __init__(
         self, store_of: Callable[[str], Awaitable[JobStore]], function: str, job_id: str, raises: Classes

@@ -15,8 +15,9 @@ from zmesh.errors import UsageError
 from zmesh.functions.jobs.cron_syntax import FORMAT, cron_fields, interval_ms_of, pitfalls_of, zone_of
 
 DAY_MS: Final = 24 * 3600 * 1000
-MAX_SPANS: Final = 32  # Each outage or clock step adds a span to ``ScheduleState.spans``.
-# Counting blocks the event loop, so at most this many skipped occurrences are counted per gap.
+# This limits the time ranges in ``ScheduleState.spans``. Each outage or clock jump adds a range.
+MAX_SPANS: Final = 32
+# At most this many missed runs are counted after an outage, because counting them blocks the event loop.
 MAX_COUNTED_SKIPS: Final = 1000
 
 
@@ -43,7 +44,7 @@ class Cron:
         self.next_after(DAY_MS)
 
     def next_after(self, time_ms: int) -> int:
-        """The first occurrence after a time. Intervals count from the epoch, so all workers agree on them."""
+        """Return the first scheduled time after ``time_ms``. Intervals count from the epoch, so all workers agree."""
         if self._interval_ms is not None:
             return (time_ms // self._interval_ms + 1) * self._interval_ms
         with suppress(CronSimError):  # Each field is valid, so this is a date such as 30 February.
@@ -97,12 +98,16 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
     cron: str
     timezone: str
     spans: Annotated[tuple[tuple[int, int], ...], Meta(min_length=1)]
-    last_ms: int = 0  # the occurrence that was started last
+    # This is the scheduled time of the last run that was started.
+    last_ms: int = 0
     skipped: int = 0
 
     @classmethod
     def new(cls, cron: Cron, now_ms: int, last_ms: int) -> ScheduleState:
-        """Create a state that starts at the next occurrence, even if a later scheduler's clock is a day behind."""
+        """Create the state of a new schedule, whose first run is the next scheduled time.
+
+        The past day is marked as done, so that a scheduler whose clock is behind starts no earlier run.
+        """
         return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
 
     @classmethod
@@ -120,7 +125,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         return (self.cron, self.timezone) == (cron.expression, cron.timezone)
 
     def next_ms(self, cron: Cron, now_ms: int) -> int:
-        """The occurrence to start next. It is due if it is not after ``now_ms``."""
+        """Return the scheduled time of the next run. If that time is not after ``now_ms``, the run is due."""
         occurrence_ms = cron.latest(now_ms) or cron.next_after(now_ms)
         for first_ms, last_ms in self.spans:
             if first_ms <= occurrence_ms <= last_ms:
@@ -128,7 +133,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         return occurrence_ms
 
     def started(self, cron: Cron, occurrence_ms: int) -> ScheduleState:
-        """The state after the start of an occurrence that ``next_ms`` has returned."""
+        """Return the new state after starting the run at ``occurrence_ms``, which must come from ``next_ms``."""
         earlier = [span for span in self.spans if span[1] < occurrence_ms]
         later = self.spans[len(earlier) :]
         skipped = cron.count_between(earlier[-1][1], occurrence_ms) if earlier else 0

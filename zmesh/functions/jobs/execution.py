@@ -112,7 +112,7 @@ class Execution(JobInvocation):
         revision: int,
         release_isolation: Callable[[], None],
     ) -> None:
-        """``release_isolation`` is called whenever the job has shown that it does not crash its node."""
+        """``release_isolation`` tells the worker that this job is no longer suspected of crashing its process."""
         super().__init__(context.server.threads, context.server.step_threads)
         attempt = AttemptContext(context, job_id, record, revision, release_isolation, self._on_cancel)
         self.job_id = job_id
@@ -131,7 +131,7 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # The root scope is created when the function starts. Until then, the execution itself holds the slot.
+        # The root scope is created when the function starts. Until then, this object holds the concurrency slot.
         self._root: Scope | None = None
         self._slot.hold()
         # The function was waiting for these subprocesses when it was interrupted. They are only killed in ``close``,
@@ -148,12 +148,12 @@ class Execution(JobInvocation):
 
     @property
     def revision(self) -> int:
-        """The revision of the claim, which fences this attempt's writes."""
+        """The store revision of the worker's claim. This attempt's writes succeed only while the claim is unchanged."""
         return self._claim.revision
 
     @property
     def is_settled(self) -> bool:
-        """Whether the claim has ended in the store."""
+        """Whether the worker no longer owns the job in the store, for example because the result has been stored."""
         return self._claim.is_settled
 
     @property
@@ -178,7 +178,7 @@ class Execution(JobInvocation):
 
     @property
     def needs_slot(self) -> bool:
-        """Whether some part of the job could run."""
+        """Whether the job needs a concurrency slot, because some part of it is ready to run."""
         return self._slot.is_needed
 
     @property
@@ -191,11 +191,11 @@ class Execution(JobInvocation):
         return self._lifecycle.progressed_at
 
     def add_data_key(self, key: str) -> None:
-        """Count a key that was written outside the journal among the job's data."""
+        """Register a store key that was written outside the journal, so that it is cleaned up with the job's data."""
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """Return the store keys of the links to the children that a replay will not wait for again."""
+        """Return the store keys that link this job to those child jobs that a replay will not wait for again."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
         return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
@@ -233,7 +233,7 @@ class Execution(JobInvocation):
             raise self._claim.store_error
 
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
-        """Add the attempt to its function's history, unless the job was cancelled or has moved."""
+        """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
         history = self._runtime.history.series(self.function, "jobs")
         if self._storing_timeout or isinstance(outcome, Exception):
             history.record_error(began)
@@ -292,7 +292,7 @@ class Execution(JobInvocation):
             arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
-        # Unblocking applies only to this attempt, and not after a later deploy.
+        # ``Job.unblock`` applies only to this attempt. Clear its flag, so that a later code change is detected.
         if record.is_unblocked:
             self._claim.update(is_unblocked=False)
         if arguments.completion is not None:
@@ -315,7 +315,7 @@ class Execution(JobInvocation):
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
         lifecycle = self._lifecycle
-        # The code that stopped the attempt is responsible for ending the claim.
+        # Store nothing: the code that stopped the attempt is responsible for releasing the job.
         if lifecycle.state is AttemptState.STOPPED:
             return
         if self._claim.is_cancelled:
@@ -412,7 +412,7 @@ class Execution(JobInvocation):
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # A TaskGroup's own message does not name the cause.
-        # An unblocked job has needed a value that was never recorded, so the failed step runs again.
+        # This error means that an unblocked job needed a value that is not in its history. The step is run again.
         is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
@@ -451,7 +451,7 @@ class Execution(JobInvocation):
     async def _end_job(
         self, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
     ) -> TxnDone | None:
-        """Store the final status. Returns None if the claim had already ended."""
+        """Store the job's final status. Returns None if this worker no longer owned the job."""
         record = replace(record, changed_ms=self._runtime.wall_ms())
         ending = self._store.keys.end_writes(self.job_id, record, size, has_data=has_data, has_log=has_log)
         done = await self._claim.settle(*ending, *writes)
@@ -466,7 +466,7 @@ class Execution(JobInvocation):
         self.abort(error)
 
     def abort(self, error: Exception) -> None:
-        """Stop the function as if the job had moved. Another task stores the failure, in case the function hangs."""
+        """Stop the function, and fail the attempt. A separate task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
             self.stop()
             storing = self._claim.stop_on_error(self._store_failure(error))
@@ -513,7 +513,8 @@ class Execution(JobInvocation):
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
             await self._log.flush()
-            with suppress(NetworkError):  # The worker detects store errors by itself.
+            # A store error can be ignored here, because the worker detects it separately.
+            with suppress(NetworkError):
                 await self._claim.settle()
             self.stop()
 
@@ -533,7 +534,7 @@ class Execution(JobInvocation):
     # -- stopping ------------------------------------------------------------------------------------------------------
 
     def abandon(self) -> None:
-        """Stop the function without a write, because the claim is over."""
+        """Stop the function without storing anything, because this worker no longer owns the job."""
         self._note_subprocesses()
         self._lifecycle.stop_after_cleanup(self._context.grace_s)
         self._claim.note_lost()
@@ -554,7 +555,7 @@ class Execution(JobInvocation):
             kill_with_descendants(self._subprocesses.pop())
 
     async def wait_closed(self) -> None:
-        """After ``close``: wait until no task and no thread of this attempt runs any more."""
+        """Wait until all tasks and threads of this attempt have ended. Call ``close`` first."""
         await self._lifecycle.wait_for_tasks()
         await self._slot.wait_for_threads()
 
@@ -642,7 +643,7 @@ class Execution(JobInvocation):
         return child
 
     async def wait_for_job(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> bytes:
-        """Record a wait for another job: see ``ChildOperation``."""
+        """Wait for another job's result, and record the outcome in this job's history for replay."""
         result: bytes = await self._scope().start(ChildOperation(path, form, fetch, timeout_s))
         return result
 
@@ -674,12 +675,12 @@ class _Undecodable(Exception):
 
 
 class NotReplayable(Exception):
-    """The ``error_type`` of a job that has diverged from its history under ``restart_after_every_step``."""
+    """A job has diverged from its history in a test that uses ``restart_after_every_step``."""
 
 
 class TimeLimitExceeded(Exception):
-    """The ``error_type`` of an attempt that has exceeded its time limit. The name of this class is stored."""
+    """An attempt has exceeded its time limit. The class name is stored as the job's ``error_type``."""
 
 
 class NodesLost(Exception):
-    """The ``error_type`` of a job whose node has crashed too often. The name of this class is stored."""
+    """A job's workers have crashed too often. The class name is stored as the job's ``error_type``."""

@@ -33,9 +33,10 @@ RECLAIM_INTERVAL_S: Final = 60.0
 RECLAIM_TO_RATIO: Final = 0.7
 # Finished jobs are kept for at least this long, so that callers can read their results even from a full store.
 RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
-# Finished jobs may keep 1/16 of the budget, because so little cannot be the reason why the store is full.
+# Even in a full store, finished jobs may use 1/16 of the size limit. Deleting them would free too little to help.
 KEPT_DIVISOR: Final = 16
-# Pruning reads the list of all ended jobs. So it waits for this many jobs to end, or for 1/16 of the limit in bytes.
+# Pruning reads the list of all finished jobs, which is expensive. Finishing jobs therefore trigger it only once per
+# this many jobs, or when their size has reached 1/16 of the limit.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
 # This limits both the jobs that one transaction deletes, and the number of concurrent transactions.
@@ -66,7 +67,7 @@ class JobRetention:
         self._prune_task: asyncio.Task[None] | None = None
 
     def record_end(self, done: TxnDone, size: int) -> None:
-        """Count a job that this node has ended. ``done`` is the reply to ``JobKeys.end_writes``."""
+        """Count a finished job, and start pruning if it is due. ``done`` is the reply to ``JobKeys.end_writes``."""
         self._bytes_since_prune += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
@@ -101,7 +102,7 @@ class JobRetention:
             logger.debug("cannot remove finished jobs right now: %s", error)
 
     async def entries(self) -> list[KeyValue]:
-        """The list of ended jobs, the oldest first."""
+        """Read the store's list of finished jobs, the oldest first."""
         entries, _ = await self._store.items(self._keys.ended, STORE_TIMEOUT_S)
         return entries
 
@@ -113,7 +114,7 @@ class JobRetention:
             await self._delete_in_batches(expired)
 
     async def _record_cause(self, cause: str) -> None:
-        """Store the explanation that ``UnknownJob`` gives on any node."""
+        """Store why jobs were deleted early, so that any node can include the reason in an ``UnknownJob`` error."""
         text = f"{RETENTION_RULE}. On {show_time(self._runtime.wall_ms())}, the oldest were deleted because {cause}"
         await self._store.transact(Txn((), (Put(self._keys.pruned, text.encode()),)), STORE_TIMEOUT_S)
 
@@ -127,7 +128,7 @@ class JobRetention:
         await retry_until_available(collect_chunks, self._store, self._keys.root)
 
     def _oldest_key(self) -> str:
-        """Entries that sort before this key are older than ``RETENTION_MS``."""
+        """Return the cutoff key: list entries that sort before it are older than ``RETENTION_MS``."""
         return f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
 
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
@@ -157,7 +158,11 @@ class JobRetention:
         return not done.succeeded
 
     async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
-        """Delete the status first, so that a job cannot be retried without its steps, and the entry last."""
+        """Delete a batch of finished jobs.
+
+        A job's status is deleted first, so that the job cannot be retried without its steps. Its list entry is deleted
+        last, so that an interrupted deletion can be resumed.
+        """
         keys = self._keys
         writes: list[Operation] = []
         with_data = []
@@ -168,7 +173,7 @@ class JobRetention:
                 writes.append(Delete(keys.status + job.job_id))
                 writes.append(Delete(keys.result + job.job_id))
                 if job.is_done is False:
-                    # A cancelled job still has its open key if no worker has run its cleanup steps.
+                    # A cancelled job still has its key in the queue if no worker has run its cleanup steps.
                     writes.append(Delete(keys.open + job.job_id))
             if job.has_only_log and job.is_done:
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
@@ -181,7 +186,8 @@ class JobRetention:
         conditions = tuple(unchanged(entry.key, entry.mod_revision) for entry, _ in batch)
         done = await retry_until_available(self._store.transact, Txn(conditions, tuple(writes)), STORE_TIMEOUT_S)
         if not done.succeeded:
-            self._is_due = True  # a job was retried, or another node prunes too
+            # A job was retried meanwhile, or another node is pruning too, so start over.
+            self._is_due = True
             return
         for entry in with_data:
             data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
@@ -217,7 +223,7 @@ def _job_of(entry: KeyValue) -> EndedJob:
 
 
 def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
-    """The entries that exceed a limit or are half deleted, the oldest first."""
+    """Return the finished jobs that exceed a retention limit or are partly deleted, the oldest first."""
     done: list[tuple[KeyValue, EndedJob]] = []
     others: list[tuple[KeyValue, EndedJob]] = []
     for entry in reversed(entries):

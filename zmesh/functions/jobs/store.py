@@ -101,15 +101,16 @@ from zmesh.state.strong.store import StrongStore
 WORKER_CHECK_INTERVAL_S: Final = 2.0
 # A worker has this long to register after announcing its function, because it may have to create the store first.
 REGISTRATION_S: Final = 10.0
-# ``answer`` waits this long for the worker to accept or reject the answer.
+# ``JobStore.answer`` waits this long for the worker to validate the answer to a job's question.
 VALIDATION_TIMEOUT_S: Final = 2.0
 # If reading a job's traceback takes longer than this, the job's error is raised without it.
 TRACEBACK_TIMEOUT_S: Final = 2.0
 # An unavailable store delays a worker's shutdown by at most this time.
 DEPARTURE_TIMEOUT_S: Final = 1.0
-# The first read of a job that was just spawned waits this long for the job to end.
+# Before reading a job that was just spawned, wait this long for it to finish. Short jobs then need only one read.
 SHORT_JOB_S: Final = 0.05
-# Early answers do not count toward the backlog's size, so their number per job and their size are limited.
+# An early answer is sent before the job asks its question. Such answers do not count toward the queue's size limit, so
+# their number per job and their size are limited separately.
 MAX_EARLY_ANSWERS: Final = 100
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 NEEDS_LATER_WORKER: Final = (
@@ -133,7 +134,8 @@ class Parent(NamedTuple):
     function: str
     job_id: str
     record: JobRecord
-    revision: int  # the revision of the parent's claim
+    # This is the store revision at which the parent's worker claimed the parent job.
+    revision: int
 
     @property
     def name(self) -> str:
@@ -144,7 +146,7 @@ class Parent(NamedTuple):
         return unchanged(JobKeys(self.function).open + self.job_id, self.revision)
 
     def link(self, function: str, job_id: str) -> Put:
-        """The write that lists a job among this job's children."""
+        """Return the store write that records another job as a child of this job."""
         return Put(f"{JobKeys(self.function).data(self.record)}{JOB_CHILD}{function}/{job_id}", b"")
 
     def adopted(self, child: JobRecord) -> JobRecord:
@@ -152,7 +154,7 @@ class Parent(NamedTuple):
 
 
 class GuardFailed(Exception):
-    """A job was not queued, because its parent's claim or the state of its schedule has changed."""
+    """A job was not queued, because its parent job or its cron schedule was changed concurrently."""
 
 
 class _StatusWaiter:
@@ -162,8 +164,10 @@ class _StatusWaiter:
 
     def __init__(self) -> None:
         self.wakeup = asyncio.Event()
-        self.must_read = True  # the watch may have missed a change
-        self.status: KeyValue | None = None  # the latest change
+        # The caller must read the job from the store, because the watch may have missed a change.
+        self.must_read = True
+        # This is the job's latest status that the watch has delivered.
+        self.status: KeyValue | None = None
 
 
 class JobStore(ABC):
@@ -201,23 +205,25 @@ class JobStore(ABC):
         self._processes = processes
         self._tasks = runtime.tasks
         self.catalog = catalog
-        # These four attributes describe the workers as of the last read. Workers are not lacking if one is about to
-        # register. ``stall_reason`` is set only if all workers are stalled. ``worker_format`` is the latest storage
-        # format that any worker supports.
+        # These four attributes describe the workers as of the last read. ``_lacks_workers`` stays False while a worker
+        # is about to register. ``stall_reason`` is set only if all workers are stalled. ``worker_format`` is the latest
+        # storage format that any worker supports.
         self._workers: frozenset[str] = frozenset()
         self._lacks_workers = False
         self.stall_reason = ""
         self.worker_format = JOB_FORMAT
-        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by status key
+        # This maps each job's status key to the callers that wait for the job.
+        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}
         self._watch_task: asyncio.Task[None] | None = None
-        self._is_watching = False  # the watch is established
+        self._is_watching = False
         # This is the revision of the last change that the watch has delivered, or infinity before the first change.
         self._watch_revision = inf
-        self._last_spawn = "", 0  # the id and the revision of the job that this node has queued last
+        # These are the id and the store revision of the last job that this node queued.
+        self._last_spawn = "", 0
         self._watch_error: NetworkError | None = None
 
     def record_revision(self, revision: int) -> None:
-        """Remember a change of a status, so that ``JobIndex`` can wait until it has that change too."""
+        """Remember the revision of a status change, so that ``JobIndex`` queries can wait until they reflect it."""
         self.latest_revision = max(self.latest_revision, revision)
 
     # -- spawning ------------------------------------------------------------------------------------------------------
@@ -241,7 +247,10 @@ class JobStore(ABC):
             return job_id, await self._insert(job_id, record, arguments, parent)
 
     async def spawn_scheduled(self, job_id: str, due_ms: int, guards: Sequence[Compare], write: Put) -> bool:
-        """Store a job without arguments, together with a write. Returns False if a guard fails, or the id is taken."""
+        """Queue a cron job, and apply ``write`` in the same transaction.
+
+        Returns False if a condition in ``guards`` fails, or if the id is taken.
+        """
         arguments = msgspec.msgpack.encode({})
         record = replace(self._new_record(arguments, "", {}, NO_OPTIONS), start_ms=due_ms, trace={})
         try:
@@ -258,7 +267,8 @@ class JobStore(ABC):
         start_ms = options.start_ms(now_ms)
         record = JobRecord(
             uid=uid,
-            size_class=size_class_of(len(arguments) + tag_chars * 2),  # the record is stored under two keys
+            # The tags count twice, because the record is stored under two keys.
+            size_class=size_class_of(len(arguments) + tag_chars * 2),
             caller=self.runtime.node_id,
             owner=owner,
             tags=dict(tags),
@@ -270,7 +280,8 @@ class JobStore(ABC):
             start_ms=start_ms,
             wakes_ms=start_ms,
             time_limit_s=options.time_limit_s,
-            format=FORMAT_5 if options.time_limit_s else 0,  # earlier versions would ignore the limit
+            # The format number keeps older workers, which would ignore the time limit, from claiming the job.
+            format=FORMAT_5 if options.time_limit_s else 0,
         )
         if needs_chunks(from_caller(record.caller, arguments)):
             return replace(record, format=JOB_FORMAT, extra_mib=(len(arguments) - 1) >> MAX_SIZE_CLASS)
@@ -280,7 +291,7 @@ class JobStore(ABC):
         return Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
 
     async def _insert(self, job_id: str, record: JobRecord, arguments: bytes, parent: Parent | None) -> bool:
-        """Returns False if the id is taken. Raises ``BacklogFull``."""
+        """Store a new job with its arguments. Returns False if the id is taken. Raises ``BacklogFull``."""
         try:
             size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
             async with self.strong.budget.admit(size, self.timeout_s) as refusal:
@@ -293,7 +304,7 @@ class JobStore(ABC):
             raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
 
     async def _check_budget(self, job_id: str) -> None:
-        """Raise ``BacklogFull`` if the store has no room for a job that brings no new arguments."""
+        """Raise ``BacklogFull`` if the store has no room for a retried or scheduled job."""
         async with self.strong.budget.admit(ENDED_JOB_BYTES, self.timeout_s) as refusal:
             if refusal:
                 raise BacklogFull(f"cannot queue job {job_id!r} of {self.function}: {refusal}")
@@ -314,7 +325,7 @@ class JobStore(ABC):
         keys = self.keys
         status_key = keys.status + job_id
         writes = [*keys.count_writes("in", record), *other_writes]
-        # The fence keeps a cancelled parent from spawning a child that nobody would cancel.
+        # Require that the parent is still claimed. Otherwise, a cancelled parent could leave an orphaned child.
         if parent is not None:
             record = parent.adopted(record)
             guards = (*guards, parent.fence)
@@ -327,20 +338,22 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # Build this condition before checking the quota. A later grant would include jobs that the quota check
-                # has not counted.
+                # A grant is the queue space that this node may fill before it reads the counters again (see
+                # ``JobBacklog``). Fix the grant before checking the quota, because a later grant would allow jobs that
+                # the quota check has not counted.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
                     needs_new_grant = False
-                # Check the quota for each grant. Otherwise, concurrent requests of one owner would all pass.
+                # Check the owner's quota again on each try. Otherwise, concurrent requests would all pass.
                 if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                # The first spawn always fails its condition, so use that branch to add the function to the directory.
+                # This node's first spawn always takes the transaction's failure branch, so that branch also adds the
+                # function to the store's list of functions.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
-                # Without a grant, the transaction is certain to fail, and only reads the counters.
+                # Until queue space has been granted, the transaction is certain to fail, so omit its writes.
                 txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
@@ -365,18 +378,19 @@ class JobStore(ABC):
         """Raise ``BacklogFull`` if an owner has reached its quota, unless a job with ``new_id`` already exists."""
 
     async def count_free_bytes(self) -> int:
-        """The free bytes of the backlog. The next query of ``JobIndex`` sees all jobs that were counted."""
+        """Read how many bytes are free in the job queue. Later ``JobIndex`` queries see all jobs counted here."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
-        for counter in counters:  # Each counter is written together with a status.
+        # A counter is written in the same transaction as a job's status, so they have the same revision.
+        for counter in counters:
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def read(self, job_id: str, timeout_s: float = 0.0) -> tuple[JobRecord, KeyValue]:
-        """A job's record, and the entry that it was decoded from. Raises ``UnknownJob``."""
+        """Return a job's record, and the store entry that it was decoded from. Raises ``UnknownJob``."""
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
         done = await self.strong.read(reads, timeout_s or self.timeout_s)
         self._update_workers(page_at(done, 1).items)
@@ -445,7 +459,7 @@ class JobStore(ABC):
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
-        """The public form of a record."""
+        """Convert a stored record to the public ``JobStatus``."""
         fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
         fields["function"] = self.function
         fields["id"] = status.key.removeprefix(self.keys.status)
@@ -462,7 +476,7 @@ class JobStore(ABC):
         return JobState.QUEUED if self._lacks_workers and record.state is JobState.RUNNING else record.state
 
     async def schedule(self) -> JobSchedule | None:
-        """See ``Jobs.schedules``."""
+        """Return the status of the function's cron schedule, or None if it has no schedule."""
         state = ScheduleState.decode(await self.value(self.keys.schedule) or b"")
         if state is None:
             return None
@@ -495,12 +509,13 @@ class JobStore(ABC):
         return None if entry is None else entry.value
 
     async def steps(self, job_id: str) -> list[JobStep]:
-        """See ``Job.steps``."""
+        """Return a job's most recent steps, in the order in which they started."""
         record, _ = await self.read(job_id)
         steps: list[JobStep] = []
         if record.state is not JobState.DONE:
             steps = await self._recorded_steps(record)
-        timeline = await self.value(self.keys.timeline + record.uid)  # the job may have ended meanwhile
+        # Read the final list of steps last, because the job may have finished during the reads above.
+        timeline = await self.value(self.keys.timeline + record.uid)
         if timeline is not None:
             steps = msgspec.msgpack.decode(timeline, type=list[JobStep])
         return sorted(steps, key=lambda step: step.began_ms)
@@ -517,7 +532,7 @@ class JobStore(ABC):
         return [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]
 
     async def attempts(self, job_id: str) -> list[JobAttempt]:
-        """See ``Job.attempts``."""
+        """Return the attempts to run a job, including the current attempt."""
         record, _ = await self.read(job_id)
         if not record.starts:
             return []
@@ -555,12 +570,12 @@ class JobStore(ABC):
         return ""
 
     async def children(self, job_id: str) -> list[tuple[str, str]]:
-        """The function and the id of each child that can be cancelled with a job, the oldest first."""
+        """Return (function, id) for each child job, the oldest first. The list is empty once the parent is done."""
         record, _ = await self.read(job_id)
         return [] if record.state is JobState.DONE else list(await self.child_links(record))
 
     async def child_links(self, record: JobRecord) -> dict[tuple[str, str], int]:
-        """Map each child's (function, id) to the revision of its link, the oldest child first."""
+        """Map each child job's (function, id) to the revision that linked it to this parent, the oldest first."""
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
         links.sort(key=lambda link: link.create_revision)
@@ -634,7 +649,7 @@ class JobStore(ABC):
                 del self._waiters[status_key]
 
     async def _watch_loop(self) -> None:
-        """Watch all statuses for as long as a caller waits, and a moment longer."""
+        """Watch the statuses of the function's jobs, until a periodic check finds that no caller is waiting."""
         watch = asyncio.ensure_future(watch_forever(self.strong, self.keys.status, self._restart, self._apply))
         try:
             while True:
@@ -673,7 +688,7 @@ class JobStore(ABC):
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
     async def _restart(self) -> None:
-        """The watch has started, or has missed changes: every waiter must read its job."""
+        """Make every waiter read its job again, because the watch has just started or has missed changes."""
         self._is_watching = True
         self._watch_revision = inf
         self._wake_waiters(must_read=True)
@@ -704,7 +719,7 @@ class JobStore(ABC):
     # -- changing ------------------------------------------------------------------------------------------------------
 
     async def answer(self, job_id: str, data: bytes, question_id: str | None) -> None:
-        """Store an answer. Only a worker can validate it, so this waits a moment for the worker's verdict."""
+        """Store the answer to a job's question, and wait briefly for the worker to validate the answer."""
         record, status = await self.read(job_id)
         open_question_id = record.question_id
         has_workers = bool(self._workers)
@@ -782,7 +797,10 @@ class JobStore(ABC):
     async def cancel(
         self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
     ) -> bool:
-        """See ``Job.cancel``. Any write to the job's open key breaks the fence of its worker."""
+        """Cancel a job, and return whether it was cancelled.
+
+        This changes the job's key in the queue, so the running worker's next conditional write fails.
+        """
         open_key = self.keys.open + job_id
         while True:
             done = await self.strong.read((Get(self.keys.status + job_id), Get(open_key)), self.timeout_s)
@@ -790,7 +808,7 @@ class JobStore(ABC):
             entry = item_at(done, 1)
             if record.has_ended or (only_if is not None and not only_if(record)):
                 return False
-            # An unfinished job always has an open key, unless the stored data is inconsistent.
+            # An unfinished job always has a key in the queue, unless the stored data is inconsistent.
             if entry is None:
                 raise WrongJobState(
                     f"job {job_id!r} is marked as {record.state}, but is missing from the job queue, so its record is "
@@ -816,7 +834,7 @@ class JobStore(ABC):
                 return True
 
     async def retry(self, job_id: str) -> None:
-        """See ``Job.retry``."""
+        """Queue a failed, cancelled or blocked job again. Raises ``WrongJobState`` for other jobs."""
         while True:
             record, status = await self.read(job_id)
             if record.state in (JobState.FAILED, JobState.CANCELLED):
@@ -851,7 +869,7 @@ class JobStore(ABC):
         return await self._admit(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)
 
     async def unblock(self, job_id: str) -> None:
-        """See ``Job.unblock``."""
+        """Let a blocked job continue, although its code no longer matches its history. Raises ``WrongJobState``."""
         while True:
             record, status = await self.read(job_id)
             if not record.is_blocked:
@@ -860,7 +878,7 @@ class JobStore(ABC):
                 return
 
     async def _offer_again(self, job_id: str, record: JobRecord, status: KeyValue) -> bool:
-        """Let all workers try a job that they have declined. Returns False if its status has changed."""
+        """Requeue a job that workers have declined to run. Returns False if its status has changed meanwhile."""
         offered = replace(record, changed_ms=self.runtime.wall_ms(), is_blocked=False, declined_by=(), obstacle="")
         txn = Txn((unchanged(status.key, status.mod_revision),), self.keys.open_writes(job_id, offered))
         done = await self.strong.transact(txn, self.timeout_s)

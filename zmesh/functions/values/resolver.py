@@ -111,7 +111,10 @@ def without_aliases(annotation: Any) -> Any:
 
 
 def specialized(cls: Any, base: Any) -> Any:
-    """A generic subclass with the type arguments of its base: ``Crate[int]`` for ``Crate(Box[T])`` and ``Box[int]``."""
+    """Apply a base class's type arguments to a generic subclass.
+
+    For example, given ``class Crate(Box[T])`` and the base ``Box[int]``, this returns ``Crate[int]``.
+    """
     if is_model(cls):
         variables = cls.__pydantic_generic_metadata__["parameters"]
         arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
@@ -174,7 +177,8 @@ class _Resolver:
             return self._type(args[0] if args else Any, names)
         if isinstance(annotation, typing.TypeVar):
             return self._type_variable(annotation, names)
-        if hasattr(annotation, "__supertype__"):  # a NewType
+        # Only a ``typing.NewType`` has this attribute.
+        if hasattr(annotation, "__supertype__"):
             return self._type(annotation.__supertype__, names)
         if _is_alias(origin) or isinstance(annotation, str | typing.ForwardRef):
             return self._named(annotation, names)
@@ -233,7 +237,7 @@ class _Resolver:
             else:
                 target = evaluated(name, names, {})
             named.inner = self._type(target, names)
-            # msgspec gets neither forward references nor the aliases of typing_extensions, which it does not know.
+            # msgspec cannot handle forward references or the aliases of typing_extensions.
             if not is_alias or type(alias).__module__ != "typing":
                 named.traits.add(graph.NOT_FOR_MSGSPEC)
         return self._known[key]
@@ -341,7 +345,7 @@ class _Resolver:
 
 
 def _scalar(scalar: Scalar) -> Type:
-    """Choose what decodes an enum or a ``Literal``, because msgspec supports only some kinds of values in them."""
+    """Choose the decoder for an enum or a ``Literal``, because msgspec supports only some kinds of values in them."""
     if any(isinstance(each, enum.Enum) for each in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
@@ -399,7 +403,7 @@ def _flavor_of(cls: type) -> Flavor | None:
 
 
 def _declared_fields(record: Record, hints: Names) -> Iterator[tuple[str, str, Any, Callable[[], Any] | None]]:
-    """The name, encoded name, default and default factory of each field."""
+    """Yield the name, encoded name, default and default factory of each field."""
     cls = record.cls
     none = msgspec.NODEFAULT
     if record.flavor is Flavor.STRUCT:
@@ -451,7 +455,7 @@ def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
 
 
 def _type_arguments(annotation: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """A class and its bases, each with the values of its type variables."""
+    """Yield a class and each of its bases, together with the values of their type variables."""
     cls = typing.get_origin(annotation) or annotation
     given = [_substituted(each, outer) for each in typing.get_args(annotation)]
     arguments = dict(zip(getattr(cls, "__parameters__", ()), given, strict=False))
@@ -480,11 +484,12 @@ def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
 
 
 def _spread_traits(root: Type) -> None:
-    """Give each type the traits of its parts."""
+    """Propagate traits, such as ``RECURSIVE``, from each type to all the types that contain it."""
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {each: [] for each in nodes}
     for each in nodes:
-        if not each.shapes:  # this raises RecursionError for a type that is defined as itself
+        # Reading ``shapes`` raises RecursionError for a type that is defined as itself.
+        if not each.shapes:
             raise TypeError(f"{name_of(each.annotation)} has no values")
         for part in each.parts():
             parents[part].append(each)

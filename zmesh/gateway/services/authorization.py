@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from zmesh.base.process.tasks import Tasks
     from zmesh.security import Token, Tokens
 
-# The tokens of waiting callers are checked at this interval.
+# The tokens of clients with open requests or subscriptions are checked again at this interval.
 TOKEN_POLL_S: Final = 1.0
 # This many revoked tokens are remembered, so that the audit log can name them.
 MAX_REVOKED: Final = 1000
@@ -84,7 +84,7 @@ class ClientRights:
 
     @property
     def name(self) -> str:
-        """The name that ``zmesh token`` was given; "" without a token."""
+        """The name of the client's token, or "" if the client has no token."""
         return ""
 
     @property
@@ -104,7 +104,7 @@ class ClientRights:
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
-        """Raise ``Refused`` unless the action is allowed. Refusals are counted, even if the policy is only observed."""
+        """Raise ``Refused`` unless the action is allowed. Violations are counted even if the policy is not enforced."""
         if not self._node_may(act, target):
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
@@ -175,7 +175,8 @@ class Caller(ClientRights):
         super().__init__(network, frontend)
         self._tokens = tokens
         self._token = token
-        self._is_valid = True  # the result of the last check
+        # This caches the result of the last token check.
+        self._is_valid = True
         self._limits = token.limits()
 
     @property
@@ -201,7 +202,7 @@ class Caller(ClientRights):
         return Caller(self.network, self.frontend, self._tokens, self._token)
 
     def has_same_token(self, other: Caller) -> bool:
-        """Whether both have the same token, not only tokens of the same name."""
+        """Whether both callers use the very same token. Two tokens with the same name do not count."""
         return self._token.digest == other._token.digest
 
     def renew(self, other: Caller) -> None:
@@ -315,9 +316,10 @@ class AuthorizedRequest:
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """If ``needs_token`` is False, the request survives an invalid token. Its frontend withholds the results."""
+        """With ``needs_token=False``, the request outlives its token, and the frontend must withhold the results."""
         self.rights = rights
-        self.checks: dict[tuple[str, str | int], None] = {}  # the (act, target) pairs to check again
+        # These (action, target) pairs are authorized again whenever the client's rights change.
+        self.checks: dict[tuple[str, str | int], None] = {}
         self.refusal: Refused | None = None
         self._needs_token = needs_token
         self._may_cancel = True
@@ -343,7 +345,10 @@ class AuthorizedRequest:
             self.rights.record_refusal(error)
 
     def stop_cancelling(self) -> None:
-        """Do not cancel the task any more, because its response has begun. A stream checks ``refusal`` itself."""
+        """Stop cancelling the task when rights are lost, since its response has begun.
+
+        Streams must check ``refusal``.
+        """
         self._may_cancel = False
 
     def _recheck(self) -> None:
@@ -358,7 +363,8 @@ class AuthorizedRequest:
             self._abort(error)
 
     def _abort(self, error: Refused) -> None:
-        if self.refusal is not None:  # checking the token has triggered a nested recheck
+        # Checking the token can trigger a nested ``_recheck``, which has then already aborted the request.
+        if self.refusal is not None:
             return
         self.refusal = error
         # Do not cancel the current task: it has just checked the token itself, and is about to get the error.
@@ -465,7 +471,7 @@ class TokenValidator:
         return self._watched
 
     def _start_poll(self) -> None:
-        """Schedule the next poll first, so that a failure does not end the polling."""
+        """Start checking the tokens. The next poll is scheduled first, so that a failure does not end the polling."""
         self._poll_timer = None
         if self._watched and self._network.is_joined:
             self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)

@@ -32,8 +32,9 @@ OBJECT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
 )
 
-# Sends a call's arguments to the client, and yields the result or the items. It calls its third argument once, when
-# the client no longer works on the call, to free the concurrency slot. Raises ``ClientError``, ``ExternalWorkerLost``.
+# An ``Invoke`` function sends a call's arguments to the client, and yields the result or the stream's items. When the
+# client has stopped working on the call, the function calls its third argument once, to free the concurrency slot. It
+# raises ``ClientError`` or ``ExternalWorkerLost``.
 Invoke = Callable[[AgentMessage, bytes, Callable[[], None]], AsyncGenerator[bytes]]
 
 
@@ -91,7 +92,10 @@ class ExternalFunction:
         self._offer = ClientSubscriptions(rights, self._agent, tasks, on_pause)
 
     def set_away(self, *, is_away: bool) -> None:
-        """While its client is away, the function is not listed and gets no calls."""
+        """Mark the serving client as away or back.
+
+        While the client is away, the function is unlisted and gets no calls.
+        """
         self._offer.set_away(is_away=is_away)
 
     def close(self) -> None:

@@ -34,14 +34,15 @@ if TYPE_CHECKING:
 OPERATE: Final = ("administer", "the mesh")
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
-_VALID_ID: Final = re.compile("[^/]{1,200}")  # the owner's prefix can make an id too long
+# An id is checked against this pattern after the owner's prefix is added, which can make it too long.
+_VALID_ID: Final = re.compile("[^/]{1,200}")
 
 
 BulkAction = Literal["retry", "cancel"]
 
 
 class SpawnOptions(TypedDict, total=False):
-    """See ``Jobs.spawn``."""
+    """The options that a client can pass to ``Jobs.spawn``."""
 
     priority: MessagePriority | None
     delay_s: float | None
@@ -50,7 +51,7 @@ class SpawnOptions(TypedDict, total=False):
 
 
 class ClientFilters(TypedDict, total=False):
-    """See ``Jobs.list``. A client cannot choose the owner."""
+    """The filters that a client can pass to ``Jobs.list``. A client cannot filter by owner."""
 
     state: JobState | None
     since: datetime | None
@@ -58,7 +59,7 @@ class ClientFilters(TypedDict, total=False):
 
 
 class ClientJobs:
-    """``network.jobs`` as one client may use it.
+    """Wraps ``network.jobs``, and checks each operation against one client's rights.
 
     Each job is stored with an owner, which is derived from the token that has started it. With ``own_only``, even an
     operator sees only its own jobs.
@@ -154,7 +155,7 @@ class ClientJobs:
             job = await jobs.find(job_id) if function is None else jobs.get(function, job_id)
             return ClientJob(self, job, await job.status())
         except UnknownJob:
-            # Nothing is hidden from this machine's user, so keep the node's more detailed error.
+            # A local user without a token may see all jobs, so keep the node's more detailed error.
             if not self.owner:
                 raise
         except NotJoined:
@@ -268,7 +269,8 @@ class ClientJob:
         self.function = job.function
         self.id = job.id
         self.is_new = job.is_new
-        self.found = found  # the job's status when it was found or started
+        # This is the job's status at the time when it was found or started.
+        self.found = found
 
     async def status(self) -> JobStatus:
         status = await self._job.status()
@@ -339,7 +341,8 @@ class ClientJob:
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job, and return whether it was unfinished. Cancelling children needs the right to call them."""
-        if children and self.found.state != "done":  # the children of a job that is done are not cancelled
+        # The children of a successful job are never cancelled, so they need no check.
+        if children and self.found.state != "done":
             await self._check_descendants()
         return await self._checked_for_use().cancel(children=children)
 

@@ -59,7 +59,7 @@ class TopicListing(Struct, frozen=True):
 
 
 async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> TopicListing:
-    """The topics that match a pattern, and to which the client may subscribe. Raises ``UsageError``."""
+    """List the topics that match a pattern, and to which the client may subscribe. Raises ``UsageError``."""
     entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
     topics: dict[str, TopicSummary] = {}
     consumers: list[TopicConsumer] = []
@@ -104,7 +104,7 @@ def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicC
 
 
 def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
-    """Mark the subscribers of a node that a publisher finds slow, unless one of its agents is the known cause."""
+    """Mark a lagging node's subscribers as slow, unless one of them is already known to cause the lag."""
     affected = [each for each in topic.subscribers if each.node_id == node_id and each.mode == "all"]
     if not any(each.is_slow for each in affected):
         topic.subscribers = [

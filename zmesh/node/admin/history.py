@@ -29,19 +29,21 @@ from zmesh.registry.registry import Registry
 POLL_INTERVAL_S: Final = 5.0
 # A reader waits this long for the first report of each node.
 FIRST_REPORT_S: Final = 1.0
-# The cursors of this many departed nodes are kept, in case the nodes were only cut off.
+# The collector remembers its read position for this many departed nodes, in case they were only partitioned.
 MAX_DEPARTED: Final = 256
 
 
 class HistoryReporter:
-    """Sends this node's records to collectors. Like the node's other counters, they are readable by any member."""
+    """Sends this node's function statistics to collectors. Like the node's other counters, any member may read them."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
         self._recorder = plane.runtime.history
-        # The epoch is the process's first incarnation, because the records survive a change of incarnation.
+        # The epoch identifies this process. It stays the same if the node's incarnation number changes later, because
+        # the statistics survive that change.
         self._epoch = plane.runtime.incarnation
-        self._held: dict[str, tuple[Outbox, AskHistory]] = {}  # each collector's pending long poll
+        # This has the pending long poll of each collector, by node id.
+        self._held: dict[str, tuple[Outbox, AskHistory]] = {}
         self._changed = asyncio.Event()
         self._recorder.on_change.append(self._on_change)
         plane.dispatcher.register_control(AskHistory, self._handle_request)
@@ -92,14 +94,15 @@ class _HistoryCursor:
     """How far the collector has read the records of one node."""
 
     def __init__(self) -> None:
-        self.epoch = 0  # 0 until the node's first report
+        # The epoch identifies the node's process. It is 0 until the node's first report.
+        self.epoch = 0
         self.revision = 0
         # This has the latest record of each series. Earlier records can no longer change.
         self.latest: dict[SeriesKey, MinuteRecord] = {}
 
 
 class HistoryCollector:
-    """Follows the records of all nodes, from the first ``read`` until this node leaves."""
+    """Polls all nodes for their function statistics, from the first ``read`` until this node leaves."""
 
     def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc) -> None:
         self._runtime = plane.runtime
@@ -108,14 +111,15 @@ class HistoryCollector:
         self._reporter = HistoryReporter(plane)
         self._totals = HistoryTotals()
         self._cursors: dict[str, _HistoryCursor] = {}
-        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # node id -> (incarnation, polling task)
+        # This maps each node id to the node's incarnation and the task that polls the node.
+        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         # The next reader waits for these nodes to report for the first time.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._is_started = False
         self._has_functions = False  # Polling starts once the mesh has a function.
 
     async def read(self, name: str | None) -> list[FunctionHistory]:
-        """See ``AgentNetwork.function_history``."""
+        """Return the last hour's statistics of one function, or of all functions if ``name`` is None."""
         if not self._is_started:
             self._is_started = True
             self._runtime.tasks.supervise("collecting the history of functions", self._watch_nodes)

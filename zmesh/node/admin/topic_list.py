@@ -26,7 +26,7 @@ MAX_ENTRIES: Final = 2000
 # A report is sent in parts of this many entries, which fit into one control message even with the longest names.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# A member of a queue group uses none of the topic's credit, so it counts as slow when its mailbox is this long.
+# The topic's flow control does not cover queue groups, so a member counts as slow when this many messages wait for it.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber
@@ -44,7 +44,10 @@ class TopicList:
         plane.dispatcher.register_control(AskTopics, self._handle_request)
 
     async def collect(self, pattern: str, timeout_s: float) -> tuple[dict[str, list[Entry]], list[Unreached]]:
-        """The entries that match a pattern, by node, and the nodes whose entries are missing. Raises ``UsageError``."""
+        """Return each node's matching publishers and subscribers, and the nodes whose lists may be incomplete.
+
+        Raises ``UsageError`` for an invalid pattern.
+        """
         checked_group(pattern)
         records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)
         entries: dict[str, list[Entry]] = {record.node_id: [] for record in records}

@@ -41,7 +41,8 @@ from zmesh.transport.relay.thread import RelayThread, TunnelState
 SILENT_S: Final = 0.5
 # This replaces ``SILENT_S`` if the peer saw a source address that this node does not have, which suggests a NAT.
 BEHIND_NAT_S: Final = 0.1
-# A dial-back or relay request has these timeouts for its answer, which may include a handshake, and for connecting.
+# A request that asks a peer to dial back or to relay has two timeouts. ``QUESTION_S`` is for the answer, which may
+# include a handshake, and ``UNCONNECTED_S`` is for connecting.
 QUESTION_S: Final = 10.0
 UNCONNECTED_S: Final = 2.0
 # While there is no route to the peer, the request is retried at this interval.
@@ -51,7 +52,7 @@ SPREAD_S: Final = 0.02
 # For this long after the machine's addresses change, a NAT that the node detects is assumed to be new.
 MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
-# At most this many path reports are in flight. Further reports are dropped, and their origin sends them again.
+# At most this many reports of broken paths are in flight. Further reports are dropped, and their sender retries.
 MAX_REPORTS: Final = 16
 
 
@@ -61,13 +62,17 @@ class _Question(Struct):
     since: float
     # The callback gets the answer or None, and whether the request was sent without a relay.
     done: Callable[[Welcome | None, bool], None]
-    dial: int = 0  # the connection's number, or 0 until there is a route
+    # This identifies the request's connection. It is 0 until there is a route to the peer.
+    dial: int = 0
     is_direct: bool = False
     report: PathReport | None = None
 
 
 def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
-    """Explain why a relay has no tunnel. ``first_port`` is the relay node's, or None if that node is unreachable."""
+    """Explain why this node cannot use a relay.
+
+    ``first_port`` is the relay's first port, or None if it is unreachable.
+    """
     if first_port is None:
         return (
             f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
@@ -94,7 +99,7 @@ class NatTraversal:
         thread: RelayThread,
         announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
-        """``announce`` puts relays into this node's record."""
+        """``announce`` is called with this node's relays, to advertise them to the mesh."""
         self._membership = membership
         self._handshakes = handshakes
         self._thread = thread
@@ -108,15 +113,16 @@ class NatTraversal:
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self._questions: list[_Question] = []
-        # Peers that should soon send something, by name: when to check, the start of the wait (ms), and the contact.
+        # These peers should contact this node soon. Each node id maps to (deadline, start of the wait in ms, contact).
         self._watched: dict[str, tuple[float, int, Contact]] = {}
         # These watched peers have stayed silent, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
-        # A node that joins from behind a NAT, and announces no other address, need not wait for a dial-back to fail. It
-        # asks ``_preferred_relay`` to relay. Until ``_moved_until``, a node that has moved skips the wait too.
+        # A node that joins from behind a NAT, and announces no other address, asks ``_preferred_relay`` to relay
+        # without first testing whether peers can dial it. After a change of networks, that test is also skipped until
+        # ``_moved_until``.
         self._preferred_relay = ""
         self._moved_until = 0.0
-        # A check of each of these relays of other members is done or scheduled.
+        # Other members use these relays. A check that they can dial this node is already done or scheduled.
         self._known_relays: set[str] = set()
 
     def awaited(self) -> set[str]:
@@ -142,7 +148,7 @@ class NatTraversal:
             self._take_relay_early(contact)
 
     def _take_relay_early(self, contact: Contact) -> None:
-        """Skip the dial-back if this node has just joined or moved, and has only addresses behind its NAT."""
+        """Choose a relay without a reachability test, if this node has just joined or moved and is behind a NAT."""
         is_joining = len(self._membership.view) == 1
         if not (is_joining or self._clock() < self._moved_until):
             return
@@ -155,7 +161,7 @@ class NatTraversal:
             self._do(self._selector.follow(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Handle a member's record. Check whether the member's relays can dial this node, or use them as well."""
+        """Consider the relays that another member announces: use them too, or check that they reach this node."""
         view = self._membership.view
         own = self._membership.record
         for via in record.via:
@@ -163,7 +169,8 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A firewall often opens only the ports of a server's first node, so a client there uses it as a relay.
+                # A firewall often opens only the ports of a server's first node. A client on that server therefore uses
+                # that node as its relay.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
@@ -213,7 +220,7 @@ class NatTraversal:
         self._do(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
-        """See ``RelaySelector.presume``."""
+        """Assume that a peer cannot dial this node, and choose a relay for it (see ``RelaySelector.presume``)."""
         self._do(self._selector.presume(self._clock(), contact, relays))
 
     def next_deadline(self) -> float | None:
@@ -358,7 +365,8 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # During a burst of joins, a peer can be silent for other reasons, which an earlier version cannot report.
+            # The peer runs an older version, which cannot say why it is silent. A burst of joins may be the cause, so
+            # report nothing in a small mesh that otherwise works without relays.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

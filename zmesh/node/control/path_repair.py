@@ -34,9 +34,9 @@ from zmesh.registry.protocol.path_search import (
     Symptom,
 )
 
-# A peer's report of a lasting failure expires after this time. The peer repeats it in each round of its search.
+# A peer's report that it cannot reach this node expires after this time. The peer repeats it while the fault lasts.
 COMPLAINT_S: Final = 30.0
-# A peer that was heard within this time is assumed to be able to dial this node.
+# If a peer has sent something within this time, it is assumed to be able to dial this node.
 HEARD_MS: Final = 5000
 
 
@@ -121,7 +121,10 @@ class PathRepair:
     # -- as the caller -------------------------------------------------------------------------------------------------
 
     def suspect(self, node_id: str, symptom: Symptom) -> None:
-        """Handle a sign that the path to a member is broken. With two members, nobody could forward a report."""
+        """Start searching for a new path to a member.
+
+        The search needs a third member, to forward the failure report.
+        """
         contact = self.member(node_id)
         own = self._membership.record
         if contact is not None and contact.machine != own.machine and len(self._membership.view) > 2:
@@ -179,7 +182,7 @@ class PathRepair:
         self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
 
     def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
-        """The relays that this node may be able to dial, best first."""
+        """Return the relays that this node may be able to dial, the best first."""
         ranked = self.intermediaries(target)
         offering = {each.node_id for each in self._membership.records() if each.relay_part == RelayPart.OFFERS}
         usable: dict[str, Contact] = {}
@@ -206,7 +209,7 @@ class PathRepair:
     # -- as the intermediary, and as the target ------------------------------------------------------------------------
 
     def report_received(self, sender: Contact, report: PathReport) -> None:
-        """Handle a report from an admitted node. It is forwarded once at most."""
+        """Handle a member's report of a broken path. A report for another node is forwarded, for one hop at most."""
         caller = report.caller.node_id
         own = self._membership.record.node_id
         if report.target != own:
@@ -226,7 +229,7 @@ class PathRepair:
     # -- the incident --------------------------------------------------------------------------------------------------
 
     def reconcile(self) -> None:
-        """Suspect the paths to silent neighbours, and begin and end the incident ``NO_PATH``."""
+        """Check the paths to silent neighbours, and update the ``NO_PATH`` incidents."""
         machine = self._membership.machine
         for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
             self.suspect(contact.node_id, Symptom.SILENT)
@@ -256,7 +259,7 @@ class PathRepair:
         self._known_relays = relays
 
     def _complaining(self) -> list[tuple[str, str]]:
-        """Return (node id, failure) for each member that has reported a lasting failure, and was not heard since."""
+        """Return (node id, failure) for each silent member that has reported that it cannot reach this node."""
         for node_id, complaint in list(self._complaints.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) > complaint.at_ms
             is_old = now_ms() - complaint.at_ms > 1000 * COMPLAINT_S * self._timeout_scale

@@ -40,7 +40,7 @@ class _Session:
         self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        # No worker with a free slot could run these jobs. This worker can, as soon as it has a slot.
+        # These jobs were skipped, because no idle worker could run them. This worker can, once it has a free slot.
         self.skipped = deque[str]()
 
 
@@ -78,7 +78,8 @@ class JobDispatcher:
         self._available = OrderedDict[_Session, None]()
         # These workers get a message at the end of ``_dispatch``.
         self._unsent: dict[_Session, None] = {}
-        # A worker with new offers is "buffered" until they are sent, and then "claiming" until one of them ends.
+        # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_claiming`` until one
+        # of those offers is claimed or withdrawn.
         self._buffered = OrderedDict[_Session, None]()
         self._claiming: set[_Session] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
@@ -116,7 +117,7 @@ class JobDispatcher:
         self._notify_all()
 
     def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
-        """Sort workers first and jobs last, because whether a job is free depends on all other keys."""
+        """Sort workers first and jobs last, because a job's readiness depends on all other keys."""
         return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
 
     def _apply_changes(self, changes: Sequence[KeyValue]) -> None:
@@ -160,7 +161,8 @@ class JobDispatcher:
         if session is not None:
             state = ClaimState.of(entry.mod_revision, record)
             session.supply.claims[job_id] = state
-            # Other changes are nearly always the worker's own writes, so they wait for the next message.
+            # Notify the worker at once only if the job was cancelled or reassigned. Other changes are nearly always the
+            # worker's own writes, so they can wait for the next message.
             if state.is_cancelled or queue.worker_by_job.get(job_id, session.worker) != session.worker:
                 self._unsent[session] = None
 
@@ -238,7 +240,7 @@ class JobDispatcher:
                 self._dispatch()
 
     def _dispatch(self) -> None:
-        """Make all offers that are possible now, and send each worker at most one message."""
+        """Offer ready jobs to the workers that have free slots, and send each worker at most one message."""
         self._ready.wakeup.clear()
         if self._loaded.is_set():
             self._offer_skipped_jobs()
@@ -315,7 +317,8 @@ class JobDispatcher:
             for job_id in reversed(expired):
                 self._withdraw(job_id)
             if expired:
-                # All workers must ask again, or the job could wait for one stalled worker after another.
+                # Make all workers request jobs again, which proves that they are responsive. Otherwise, an expired
+                # offer could go to one stalled worker after another.
                 for session in list(self._available):
                     self._set_limit(session, session.offered)
                     self._unsent[session] = None

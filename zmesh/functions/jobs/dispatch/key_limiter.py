@@ -1,4 +1,4 @@
-"""``KeyLimiter``: the dispatcher's part in a mesh-wide limit on the jobs that have the same concurrency key."""
+"""``KeyLimiter``: enforces a mesh-wide limit on the jobs with the same concurrency key. It runs in the dispatcher."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# The first hexadecimal digits of a key select its gate. There are only 256 gates, so none ever needs to be deleted.
+# A gate is a counter in the store that detects concurrent claims (see ``KeyLimiter``). The first hexadecimal digits of
+# a concurrency key select its gate. There are only 256 gates, so none ever needs to be deleted.
 GATE_DIGITS: Final = 2
 # Later jobs overtake a job whose key takes longer than this to compute.
 SLOW_KEY_S: Final = 1.0
 KEY_THREADS: Final = 32
-# An incident begins when the holders of a key have kept other jobs waiting for this long.
+# An incident is reported when jobs have waited this long for a concurrency key that other jobs hold.
 STALLED_KEY_S: Final = 600.0
 
 _KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
@@ -53,7 +54,7 @@ class _KeyGroup:
     __slots__ = ("admitted", "holders", "waiting")
 
     def __init__(self) -> None:
-        # A job's id is counted once for its record, and once for each of its running attempts.
+        # These jobs hold the key. Each is counted once for its stored record, and once per running attempt.
         self.holders = Counter[str]()
         # The waiting jobs are sorted. As many as the key's limit allows are also admitted to the ready queue.
         self.waiting: list[_FreeJob] = []
@@ -87,10 +88,12 @@ class KeyLimiter:
         # All of these dictionaries are indexed by job id.
         # Each computed key is stored as (uid, key), because a later job can reuse the id.
         self._keys: dict[str, tuple[str, str]] = {}
-        # These are the concurrency keys in the jobs' records, and the store keys of the jobs' holds.
+        # ``_held_keys`` has the concurrency key in each job's record. ``_holds`` has the store keys that mark the job's
+        # running attempts.
         self._held_keys: dict[str, str] = {}
         self._holds: dict[str, dict[str, None]] = {}
-        # A free job waits for its arguments to be read, then for its key to be computed, and then for room.
+        # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
+        # waits until that key is below its limit.
         self._unread: OrderedDict[str, _FreeJob] = OrderedDict()
         self._computing: dict[str, _FreeJob] = {}
         self._waiting: dict[str, _FreeJob] = {}
@@ -104,7 +107,7 @@ class KeyLimiter:
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
-        """Apply a job's new record, which is None if the job has ended. If the job is free, call ``add`` next."""
+        """Apply a job's new record, which is None if the job has ended. If the job is unclaimed, call ``add`` next."""
         earlier_key = self._held_keys.pop(job_id, "")
         if record is not None and record.concurrency_key:
             self._held_keys[job_id] = record.concurrency_key
@@ -116,7 +119,7 @@ class KeyLimiter:
             self._keys.pop(job_id, None)
 
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
-        """Put a free job into the ready queue, as soon as its key has room."""
+        """Put an unclaimed job into the ready queue, as soon as its concurrency key is below the limit."""
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_gate(self, entry: KeyValue) -> None:
@@ -140,7 +143,10 @@ class KeyLimiter:
     # -- offering ------------------------------------------------------------------------------------------------------
 
     def terms_of(self, job_id: str) -> tuple[str, int]:
-        """Return a ready job's key, and the gate version below which its claim may succeed (0 for no condition)."""
+        """Return a ready job's concurrency key, and the condition for claiming the job.
+
+        The claim succeeds only while the key's counter in the store is below the returned number. 0 means no condition.
+        """
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
         if not key or job_id in self._held_keys:
             return key, 0
@@ -221,7 +227,7 @@ class KeyLimiter:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     async def run(self) -> NoReturn:
-        """Read the keys of new jobs. Raises ``Refused`` and ``PeerLost``."""
+        """Compute the concurrency keys of new jobs, until cancelled. Raises ``Refused`` and ``PeerLost``."""
         try:
             while True:
                 await self._wakeup.wait()
@@ -258,7 +264,7 @@ class KeyLimiter:
             await self._place_in_order(futures)
 
     async def _place_in_order(self, futures: dict[_FreeJob, _KeyFuture]) -> None:
-        # Jobs that are placed together are offered by priority, so first wait for the whole batch.
+        # Wait for the whole batch first, so that its jobs enter the queue together and are ordered by priority.
         await asyncio.wait(futures.values(), timeout=SLOW_KEY_S)
         for job, future in futures.items():
             if not future.done():

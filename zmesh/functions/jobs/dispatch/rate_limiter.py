@@ -1,4 +1,4 @@
-"""``RateLimiter``: the dispatcher's part in a mesh-wide limit on how often a function's jobs start."""
+"""``RateLimiter``: enforces a mesh-wide limit on how often a function's jobs start. It runs in the dispatcher."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-# A new dispatcher waits out at least this much of a cooldown. For the rest, it trusts the permit's wall-clock time.
+# A new dispatcher has to estimate a permit's remaining cooldown from another machine's wall clock. In case that clock
+# is wrong, the estimate never shortens a cooldown to less than this.
 MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
 class RatePermit(Struct, array_like=True, frozen=True):
-    """The stored value of a permit."""
+    """The stored value of a rate-limit permit. Starting a job requires one permit."""
 
     # This worker has claimed a job with the permit, and may not have started the job yet.
     worker: str = ""
@@ -27,7 +28,7 @@ class RatePermit(Struct, array_like=True, frozen=True):
 
 
 class RateLimiter:
-    """Lets a job be offered only with a permit that has cooled down.
+    """Limits the rate of job starts. Each start uses a permit, which is then unavailable for a cooldown period.
 
     A limit of N starts per second has N permits. A permit is a key in the store, which the claim's transaction
     takes, and which the worker returns once the job has started. A dispatcher measures the cooldown on its monotonic

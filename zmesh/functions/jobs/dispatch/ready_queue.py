@@ -1,4 +1,4 @@
-"""``ReadyQueue``: the order in which the free jobs of a function are offered."""
+"""``ReadyQueue``: the order in which a function's unclaimed jobs are offered to workers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ class ReadyQueue:
     """The ids of the jobs that could start now: by priority, and then first in, first out."""
 
     def __init__(self) -> None:
-        self.wakeup = asyncio.Event()  # set whenever a job is added
-        # These jobs have had their turn, but no worker with a free slot could run them.
+        # This event is set whenever a job is added.
+        self.wakeup = asyncio.Event()
+        # These jobs reached the front of the queue, but no worker with a free slot could run them.
         self.skipped: dict[str, None] = {}
         self._levels: dict[int, OrderedDict[str, None]] = {each: OrderedDict() for each in reversed(MessagePriority)}
 

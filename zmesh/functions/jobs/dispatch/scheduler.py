@@ -25,7 +25,7 @@ RETRY_S: Final = 1.0
 
 
 class Scheduler:
-    """One dispatcher's part in its function's schedule.
+    """Spawns the jobs of a function's cron schedule. Each dispatcher has one scheduler.
 
     Each worker whose code has a schedule registers as a candidate, and the newest candidate's dispatcher spawns the
     jobs. So a rolling deploy changes the schedule once. Safety does not depend on that choice: one transaction spawns
@@ -41,14 +41,16 @@ class Scheduler:
         self._runtime = store.runtime
         self._cron = cron
         self._open_jobs = open_jobs
-        self._candidates: dict[str, tuple[int, bytes]] = {}  # store key -> (revision, fingerprint)
+        # This maps the store key of each worker that has a schedule to (registration revision, fingerprint).
+        self._candidates: dict[str, tuple[int, bytes]] = {}
         self._state: ScheduleState | None = None
-        self._state_revision = 0  # 0 if no state is stored
+        # The revision is 0 while the store has no state for the schedule.
+        self._state_revision = 0
         self._last_job_id = ""
         self._wakeup = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
-        """Apply a change of the schedule's state or of a candidate."""
+        """Apply a change from the store: either the schedule's state, or a worker's registration as a candidate."""
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
             self._state = ScheduleState.decode(entry.value) if entry.version else None
@@ -86,7 +88,10 @@ class Scheduler:
             self._report("")
 
     async def _advance(self) -> float | None:
-        """Do what is due. Returns the seconds to sleep, or None to sleep until something changes."""
+        """Update the stored schedule, or spawn a run that is due.
+
+        Returns the seconds to sleep, or None to sleep until the store changes.
+        """
         cron = self._cron
         state = self._state
         if cron is None and self._state_revision and not self._candidates:

@@ -29,19 +29,20 @@ from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
-# An unused copy is dropped after this time, which is longer than Prometheus's scrape interval.
+# An unused index is dropped after this time, which is longer than Prometheus's scrape interval.
 IDLE_S: Final = 150.0
 # If fewer than a quarter of the jobs match, sorting the matches is faster than scanning all jobs.
 SORT_DIVISOR: Final = 4
 # At most this many jobs are indexed or searched without yielding to the event loop.
 BATCH: Final = 5000
-# A query waits this long for the copy to catch up with a change that this node has already seen.
+# A query waits this long for the index to catch up with a change that this node has already seen.
 MAX_LAG_S: Final = 1.0
 _TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
 _QUEUED: Final = _TAGS[JobState.QUEUED]
 # Queued jobs with a start time or a backoff are in this bucket instead of ``_QUEUED``, even after they become due.
 _TIMED: Final = b"timed"
-# These buckets have the jobs that workers have declined. A blocked job is not in the bucket of its stored state.
+# These buckets have the jobs that workers have declined to run. A blocked job is only in ``_BLOCKED``, and not also in
+# the bucket of its stored state.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
 # Each of these buckets has the unfinished jobs that need a worker with a given storage format.
@@ -62,12 +63,15 @@ class JobIndex:
     def __init__(self, store: JobStore) -> None:
         self._store = store
         self._tasks = store.runtime.tasks
-        self._jobs: dict[str, KeyValue] = {}  # by key, the oldest first
+        # This maps each status key to its store entry, with the oldest job first.
+        self._jobs: dict[str, KeyValue] = {}
         # A bucket is a set of status keys. Its name is a state's tag, an owner, or one of the constants above.
         self._buckets: dict[bytes | str, dict[str, None]] = {}
-        self._backlog_bytes = Counter[str]()  # the size of each owner's unfinished jobs
-        self._due_times: list[int] = []  # the sorted due times of the jobs in ``_TIMED``
-        # The copy has all changes up to this revision. The value is -1 until the copy is loaded.
+        # This is the total size of each owner's unfinished jobs.
+        self._backlog_bytes = Counter[str]()
+        # These are the times at which the delayed jobs in ``_TIMED`` become due, in ascending order.
+        self._due_times: list[int] = []
+        # The index reflects all changes up to this store revision. The value is -1 until the index is loaded.
         self._revision = -1
         self._changed = asyncio.Event()
         self._is_used = False
@@ -108,7 +112,7 @@ class JobIndex:
         return min(times, default=0)
 
     def _obstacle(self, counts: dict[str, int]) -> tuple[str, int]:
-        """The reason that keeps most jobs from continuing, and the number of jobs that cannot continue."""
+        """Return the main reason why jobs are stuck, and the number of stuck jobs."""
         store = self._store
         due = counts["queued"] - counts["delayed"]
         waiting = due + counts["asking"]
@@ -126,14 +130,17 @@ class JobIndex:
         return describe_declined(declined[0].removeprefix(store.keys.status), record, len(declined)), len(declined)
 
     async def newest(self, wanted: JobFilter, before: float, limit: int) -> list[JobStatus]:
-        """The matching jobs that were created before a revision, the newest first."""
+        """Return the matching jobs that were created before the store revision ``before``, the newest first."""
         entries = await self.select(wanted, tuple(JobState), before, limit)
         return [self._store.status_of(record, entry) for entry in entries if (record := read_record(entry.value))]
 
     async def select(
         self, wanted: JobFilter, default_states: Sequence[JobState], before: float = inf, limit: float = inf
     ) -> list[KeyValue]:
-        """Like ``newest``, with encoded statuses. Only jobs with the wanted state, owner and id are decoded."""
+        """Return the store entries of the matching jobs, the newest first.
+
+        For speed, only the entries with the wanted state, owner and id are decoded.
+        """
         await self._refresh()
         states = default_states if wanted.state is None else [wanted.state]
         names = dict.fromkeys(name for state in states for name in self._buckets_of(state))
@@ -176,7 +183,7 @@ class JobIndex:
             )
 
     def _buckets_of(self, state: JobState) -> list[bytes]:
-        """The buckets that a job in this state may be in: see ``JobStore.state_of``."""
+        """Return the buckets that may contain jobs in this state. Without a worker, running jobs count as queued."""
         if state is JobState.BLOCKED:
             return [_BLOCKED]
         if state is JobState.QUEUED:
@@ -193,7 +200,7 @@ class JobIndex:
     # -- keeping the copy current --------------------------------------------------------------------------------------
 
     async def _refresh(self) -> int:
-        """Wait until the copy is current. Returns the number of workers.
+        """Wait until the index is up to date, and return the number of workers.
 
         Counting the workers also proves that the store is available, and that this node may still read the jobs.
         """
@@ -220,7 +227,8 @@ class JobIndex:
                 self._is_used = False
                 await asyncio.wait([watch], timeout=IDLE_S)
             if watch.done():
-                with suppress(NetworkError):  # the next reader gets this error from the store
+                # The error can be ignored here, because the next query gets it from the store.
+                with suppress(NetworkError):
                     watch.result()
         finally:
             self._sync_task = None
@@ -261,7 +269,8 @@ class JobIndex:
                 del self._buckets[bucket][entry.key]
                 if not self._buckets[bucket]:
                     del self._buckets[bucket]
-        if not entry.version:  # deleted
+        # A version of 0 means that the key was deleted.
+        if not entry.version:
             self._jobs.pop(entry.key, None)
             return
         self._jobs[entry.key] = entry
@@ -269,7 +278,10 @@ class JobIndex:
             self._buckets.setdefault(bucket, {})[entry.key] = None
 
     def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
-        """Add a job to its owner's bytes and the due times, or remove it. Returns the names of the job's buckets."""
+        """Add a job to the per-owner sizes and the due times (``sign=+1``), or remove it (``sign=-1``).
+
+        Returns the names of the job's buckets.
+        """
         buckets: tuple[bytes | str, ...] = (entry.value[:1],)
         record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
         if record is None:
@@ -278,7 +290,8 @@ class JobIndex:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
         elif record.wakes_ms and buckets == (_QUEUED,):
             buckets = (_TIMED,)
-            due_ms = max(record.wakes_ms, record.created_ms)  # a start time may be long past
+            # The requested start time may be long before the job was created.
+            due_ms = max(record.wakes_ms, record.created_ms)
             position = bisect_right(self._due_times, due_ms)
             if sign > 0:
                 self._due_times.insert(position, due_ms)
@@ -296,7 +309,7 @@ class JobIndex:
 
 
 class IndexedJobStore(JobStore):
-    """A ``JobStore`` with its index, which knows how much of the backlog each owner has."""
+    """A ``JobStore`` with a ``JobIndex``, which it uses to enforce each owner's quota in the job queue."""
 
     @cached_property
     def index(self) -> JobIndex:
