@@ -210,15 +210,18 @@ class ServerStatus(NamedTuple):
     """The heartbeat that each server publishes. ``number`` increases with each state change."""
 
     state: BinaryStarState
-    token: int  # This is the highest fencing token that the sender knows.
+    # The highest fencing token that the sender has seen.
+    token: int
     number: int
-    peer_number: int  # Echoes the peer's latest ``number``, so that the peer can ignore stale responses.
+    # The last ``number`` that the sender has received from its peer, which lets the peer ignore stale statuses.
+    peer_number: int
 
 
 _STATUS: Final = struct.Struct(">c3Q")
 _LETTERS: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
 _STATES: Final = {letter: state for state, letter in _LETTERS.items()}
-# A claim says that its sender was active before a suspension. It holds ``C`` and the sender's status number.
+# A server that was active before its process was suspended sends a claim, to become active again. A claim consists of
+# the letter ``C`` and the sender's status number.
 _CLAIM: Final = struct.Struct(">cQ")
 HIGHEST: Final = 2**62  # Larger tokens are rejected, so that later tokens cannot overflow.
 
@@ -240,7 +243,7 @@ def decode_status(frames: Frames) -> ServerStatus | None:
 def status_sockets(
     own: str, peer: str, options: Options | None, peer_options: Options | None
 ) -> dict[str, SocketConfig]:
-    """The sockets between the two servers."""
+    """Return the configurations of the sockets over which the two servers exchange heartbeats."""
     return {
         OWN_STATUS: SocketConfig(zmq.XPUB, bind=[own], options=options, max_frame_bytes=100),
         PEER_STATUS: SocketConfig(zmq.SUB, [peer], options=peer_options, subscriptions=[b""], max_frame_bytes=100),
@@ -288,7 +291,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         holds_data: bool = False,
     ) -> None:
         self.state = STATES.first
-        self.refused = 0  # messages that are neither a request nor a status
+        self.refused = 0
         self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
         self.token = 0  # This is the highest token seen. An active server uses it as its own.
         self._is_primary = is_primary
@@ -307,7 +310,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._last_peer_claim = b""
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """From now on the peer has ``silence_s`` to say that it is active."""
+        """Announce this server, and give the peer ``silence_s`` to report that it is already active."""
         self.state = STATES.first
         self._claims = False
         self._started_at = self.peer_heard_at = self._status_sent_at = now
@@ -317,7 +320,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         effects = self.check_suspended(now)
-        if socket == OWN_STATUS:  # the peer has subscribed
+        if socket == OWN_STATUS:
+            # The peer has just subscribed, so send it the current status.
             return effects or self._send_status(now)
         if socket == CLIENTS:
             return [*effects, *self._receive_request(now, frames)]
@@ -409,12 +413,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._change_state(now, event) if event is not None else []
 
     def _event_for(self, peer: ServerStatus) -> BinaryStarEvent | None:
-        """What the peer's status means for this server's state."""
+        """Return the state transition event that the peer's status causes on this server, if any."""
         if peer.state is BinaryStarState.ACTIVE:
             is_later = self.state is BinaryStarState.ACTIVE and peer.token > self.token
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
-            return None  # the peer sent this before it knew this server's present state
+            # An active server stays active. Any other waits until the peer has seen its current state.
+            return None
         if self._claims != self._is_claimed_by(peer):
             yields = self._claims
         else:
@@ -425,9 +430,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._last_peer_claim == _CLAIM.pack(b"C", peer.number)
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
-        """Both servers were started in the same role.
+        """Handle the misconfiguration in which both servers have the same ``is_primary``.
 
-        The active one with the later token continues; the other fails.
+        The active server with the higher fencing token continues, and the other reports an error.
         """
         if self.state is BinaryStarState.ACTIVE:
             if peer.state is not BinaryStarState.ACTIVE or peer.token < self.token:

@@ -20,7 +20,8 @@ from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, Send
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
-FEED: Final = "feed"  # the name of the socket that subscribes
+# The name of the SUB socket that reads from the publishers.
+FEED: Final = "feed"
 MAX_WAITING: Final = 10_000
 
 

@@ -143,7 +143,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         return self._value_of(key)
 
     def items(self) -> dict[bytes, Any]:
-        """All keys and values of the copy."""
+        """Return a dictionary of all keys and values in the local replica."""
         self._wait_until_complete()
         return self._all_values()
 
@@ -165,7 +165,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         self._driver.ask(self._machine.change, self._update(key, b"", None))
 
     def receive(self, timeout_s: float | None = None) -> Changed | None:
-        """The next key that has changed, with its present value; None after ``timeout_s``, or after ``stop``."""
+        """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
         until = self._driver.end_of(timeout_s)
         if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
             return None
@@ -185,7 +185,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
 
 @exported_from("zmesh.patterns")
 class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
-    """``CloneClient`` for asyncio. The copy is kept up to date whenever the event loop runs."""
+    """``CloneClient`` for asyncio. The local replica is kept up to date whenever the event loop runs."""
 
     async def get(self, key: bytes) -> Any:
         """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
@@ -194,7 +194,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
         return self._value_of(key)
 
     async def items(self) -> dict[bytes, Any]:
-        """All keys and values of the copy."""
+        """Return a dictionary of all keys and values in the local replica."""
         await self._wait_until_complete()
         return self._all_values()
 
@@ -207,7 +207,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
         await self._driver.ask(self._machine.change, self._update(key, b"", None))
 
     async def receive(self) -> Changed:
-        """The next key that has changed, with its present value."""
+        """Wait for a key to change, and return it with its current value."""
         async with self._driver.lock:  # One notification can cover several changed keys.
             while not self._machine.changed:
                 await self._driver.next()
@@ -256,7 +256,8 @@ class _CloneServer(Handle[Any]):
         star = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, holds_data=True)
         client = CloneClientMachine(1, identity, random=Random(), pulse=pulse, is_standby=True)
         configs |= _client_sockets([peer], identity, b"", max_frame_bytes, peer_options)
-        del configs[change_socket(0)]  # a standby changes nothing
+        # A standby server only reads its peer's map, so it needs no socket for sending changes.
+        del configs[change_socket(0)]
         configs |= status_sockets(_port_after(endpoint, 3), _port_after(peer, 3), options, peer_options)
         self._drive(ClonePairMachine(server, star, client), configs, context)
 
@@ -339,9 +340,10 @@ def _client_sockets(
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-ICANHAZ: Final = b"ICANHAZ?"  # a client wants a snapshot
-KTHXBAI: Final = b"KTHXBAI"  # the end of a snapshot
-HUGZ: Final = b"HUGZ"  # a heartbeat
+# The commands of 12/CHP: ICANHAZ requests a snapshot, KTHXBAI ends a snapshot, and HUGZ is a heartbeat.
+ICANHAZ: Final = b"ICANHAZ?"
+KTHXBAI: Final = b"KTHXBAI"
+HUGZ: Final = b"HUGZ"
 WITH_PROPERTIES: Final = b"properties"  # A standby adds this frame to ICANHAZ to get the keys' lifetimes.
 # A client's private topic is this byte and its identity. No UTF-8 key starts with this byte.
 PRIVATE: Final = b"\xff"
@@ -415,7 +417,8 @@ STATES: Final = StateTable(
 )
 
 
-MAX_CHANGE_DELAY_S: Final = 120.0  # how long large incoming updates can keep a change from timing out
+# While large updates are arriving, the timeout of this client's own change is postponed, but at most this long.
+MAX_CHANGE_DELAY_S: Final = 120.0
 
 
 class _OpenChange:
@@ -454,7 +457,8 @@ class CloneClientMachine(PatternMachine[bool]):
         self.state = STATES.first
         self.values: dict[bytes, bytes] = {}
         self.expires_at: dict[bytes, float] = {}  # Only a standby tracks expiry times.
-        self.changed: dict[bytes, None] = {}  # keys whose change the user has not seen
+        # This is an ordered set of the changed keys that have not been reported to the user yet.
+        self.changed: dict[bytes, None] = {}
         self.number = 0  # This is the sequence number of the last update.
         self.is_complete = False  # True once a full snapshot has been loaded.
         self.refused = 0
@@ -471,7 +475,7 @@ class CloneClientMachine(PatternMachine[bool]):
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
         self._asked_at = self._repeat_at = self._silent_at = self._refresh_at = 0.0
         self._resend_at = math.inf
-        # This maps the ticket of each call that waits for the first snapshot to its deadline.
+        # The deadlines of the calls that are waiting for the first snapshot, by ticket (the id of a call).
         self._waiting: dict[int, float] = {}
         self._changes: dict[bytes, _OpenChange] = {}
 
@@ -488,7 +492,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return []
 
     def change(self, now: float, ticket: int, update: Update) -> list[Effect[bool]]:
-        """Set or delete a key. The call ends when the change comes back among the updates, known by its UUID."""
+        """Send a change to the server. The call completes when the server publishes an update with the same UUID."""
         self._check_key(update.key)
         change = self._changes[update.uuid] = _OpenChange(ticket, update, now, now + self._timeout_s)
         self._resend_at = min(self._resend_at, now + self._pulse.heartbeat_s)
@@ -509,7 +513,8 @@ class CloneClientMachine(PatternMachine[bool]):
         return Changed(key, self.values.get(key))
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
-        if socket == change_socket(self._server):  # the server has subscribed, so it receives changes from now on
+        if socket == change_socket(self._server):
+            # The server has just subscribed to this client's changes, so resend the unconfirmed ones.
             return [self._send(now, change) for change in self._changes.values()]
         update = decode_update(frames)
         if update is None:
@@ -527,7 +532,7 @@ class CloneClientMachine(PatternMachine[bool]):
         self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
         self._waiting = dict.fromkeys(self._waiting, now + self._timeout_s)
         for change in self._changes.values():
-            # The updates of other clients can fill the link for ever, and the server may have dropped this change.
+            # Limit the delay: other clients' updates may never stop, and the server may have dropped this change.
             if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
                 change.resend_at = now + self._pulse.heartbeat_s
                 change.give_up_at = now + self._timeout_s
@@ -590,7 +595,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
 
     def _reload(self, now: float) -> list[Effect[bool]]:
-        """Load again on a new connection. On the old one the rest of an earlier snapshot may still arrive."""
+        """Request a new snapshot on a new connection, because the old one may still deliver an earlier snapshot."""
         self._change_state(CloneClientEvent.STALE)
         return [ReopenSocket(snapshot_socket(self._server)), *self._load(now)]
 
@@ -722,7 +727,8 @@ class CloneServerMachine(PatternMachine[Any]):
         self._expires_at: dict[bytes, float] = {}
         # This is a heap. Entries that disagree with ``_expires_at`` are stale, and are skipped.
         self._expiries: list[tuple[float, bytes]] = []
-        self._applied: OrderedDict[bytes, None] = OrderedDict()  # the UUIDs of changes
+        # The UUIDs of recently applied changes, which are used to detect duplicates.
+        self._applied: OrderedDict[bytes, None] = OrderedDict()
         self._snapshots: dict[bytes, Iterator[SendMessage]] = {}  # Holds the unsent rest of each client's snapshot.
         self._number = 0
         self._heartbeat_at = 0.0
@@ -750,7 +756,7 @@ class CloneServerMachine(PatternMachine[Any]):
         return [SendMessage(UPDATES, encode_update(Update(subscription[1:])))] if is_private else []
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
-        """A client has left before it had all of its snapshot."""
+        """Stop sending a snapshot to a client that has disconnected."""
         if socket == SNAPSHOTS:
             self._snapshots.pop(frames[0], None)
         return []
@@ -785,7 +791,7 @@ class CloneServerMachine(PatternMachine[Any]):
         number = self._number
 
         def messages() -> Iterator[SendMessage]:
-            """The map as it is now. The client gets later changes as updates."""
+            """Yield the messages of the snapshot. The client receives later changes as updates."""
             for key, value in values:
                 update = Update(key, number, b"", properties.get(key, b""), value)
                 yield SendMessage(SNAPSHOTS, [client, *encode_update(update)])
@@ -809,7 +815,8 @@ class CloneServerMachine(PatternMachine[Any]):
         if update is None or update.key in (HUGZ, KTHXBAI) or update.key[:1] == PRIVATE:
             self.refused += 1
             return []
-        if update.uuid and update.uuid in self._applied:  # the client missed the update: repeat it, and change nothing
+        if update.uuid and update.uuid in self._applied:
+            # The client missed the confirmation and retried. Publish the current value, without changing it again.
             value = self.values.get(update.key, b"")
             return [self._publish(update._replace(value=value, properties=self._properties(now, update.key)))]
         if update.value and update.key not in self.values and len(self.values) >= self._max_keys:
@@ -834,7 +841,10 @@ class CloneServerMachine(PatternMachine[Any]):
         return self._publish(update)
 
     def _publish(self, update: Update) -> Effect[Any]:
-        """Number an update. It does not replace a heartbeat, because clients of other subtrees do not receive it."""
+        """Publish an update with the next sequence number.
+
+        This does not postpone the next heartbeat, because clients of other subtrees do not receive the update.
+        """
         self._number += 1
         return SendMessage(UPDATES, encode_update(update._replace(number=self._number)))
 
@@ -853,7 +863,8 @@ class _PendingChanges:
     """
 
     def __init__(self) -> None:
-        self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()  # by UUID, with the time of arrival
+        # This maps each change's UUID to its arrival time and its frames.
+        self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()
         self._size_bytes = 0
         self._published: OrderedDict[bytes, None] = OrderedDict()
 
@@ -867,7 +878,7 @@ class _PendingChanges:
             self._remove(next(iter(self._changes)))
 
     def confirm(self, now: float, frames: Frames) -> None:
-        """Handle an update or a heartbeat of the active server."""
+        """Forget the changes that the active server has handled, given one of its updates or heartbeats."""
         update = decode_update(frames)
         if update is not None and update.uuid:
             self._published[update.uuid] = None
@@ -916,7 +927,8 @@ class ClonePairMachine(PatternMachine[Any]):
         if socket in (PEER_STATUS, OWN_STATUS):
             return self._switch_role(now, self.star.receive(now, socket, frames))
         effects: list[Effect[Any]] = []
-        if now >= self.star.next_deadline():  # a server that was suspended has to notice that before it serves anybody
+        if now >= self.star.next_deadline():
+            # This process may have been suspended, in which case it must step down before it serves a client.
             effects = self._switch_role(now, self.star.handle_timeout(now))
         if not self.is_active:
             self._track_pending(now, socket, frames)
@@ -957,7 +969,8 @@ class ClonePairMachine(PatternMachine[Any]):
             self._pending.add(now, frames)
         elif socket == update_socket(0):
             self._pending.confirm(now, frames)
-        elif socket == snapshot_socket(0):  # a snapshot has no UUIDs, and may have newer values of the same keys
+        elif socket == snapshot_socket(0):
+            # The snapshot may be newer than the pending changes, and has no UUIDs to match them with.
             self._pending.clear()
 
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:

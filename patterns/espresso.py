@@ -1,7 +1,7 @@
 """Espresso: a proxy between publishers and subscribers that lets you watch both (docs/patterns/espresso.md).
 
-At the tap you see what ``zmq_proxy`` sends to its capture socket. (P. Hintjens, The ZeroMQ Guide, chapter 5, "Pub-Sub
-Tracing".)
+A third socket, the tap, publishes a copy of all traffic, like the capture socket of ``zmq_proxy``. (P. Hintjens, The
+ZeroMQ Guide, chapter 5, "Pub-Sub Tracing".)
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ class _EspressoProxy(NamedListener):
 
 @exported_from("zmesh.patterns")
 class EspressoProxy(_EspressoProxy, BlockingService[None]):
-    """Connects to the ``publishers``, one or several, and listens at the endpoints ``subscribers`` and ``tap``.
+    """A publish-subscribe proxy that copies all traffic to a PUB socket at ``tap``. Call ``run`` to serve.
+
+    The proxy connects to one or several ``publishers``, and listens at ``subscribers``.
 
     ``options`` are for the sockets that listen, ``publisher_options`` for the one that connects.
     """
@@ -63,7 +65,7 @@ class EspressoMachine(PatternMachine[None]):
     """Passes publications one way and subscriptions the other, and sends a copy of both to the tap."""
 
     def __init__(self) -> None:
-        self.refused = 0  # messages of subscribers that are not subscriptions
+        self.refused = 0
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket == PUBLISHERS:

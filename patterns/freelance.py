@@ -40,7 +40,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 
-CLIENTS: Final = "clients"  # the name of the server's socket; a client's sockets have their endpoints as names
+# The name of the server's socket. A client names each of its sockets after the server's endpoint.
+CLIENTS: Final = "clients"
 
 
 class _FreelanceClient(Handle[list[bytes]]):
@@ -220,7 +221,7 @@ PONG: Final = b"PONG"
 
 
 class FreelanceServerState(enum.Enum):
-    """A server, as a client sees it."""
+    """Whether a server currently answers the client's pings."""
 
     ABSENT = "absent"
     PRESENT = "present"
@@ -257,7 +258,7 @@ class _OpenRequest(MultiplexedRequest):
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
-    """Sends each request to the first ``at_once`` servers that are present, and to others when no answer comes."""
+    """Sends each request to the first ``at_once`` reachable servers, and retries on other servers after a timeout."""
 
     def __init__(
         self,
@@ -284,7 +285,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self._ping_at = 0.0
 
     def present(self) -> list[str]:
-        """The servers that answer, in the order of preference."""
+        """Return the endpoints of the reachable servers, in order of preference."""
         return [endpoint for endpoint, server in self._servers.items() if server.state is FreelanceServerState.PRESENT]
 
     def start(self, now: float) -> list[Effect[list[bytes]]]:
@@ -324,7 +325,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         outcome = outcome_of(list(frames[1:]), request.ticket)
         if type(outcome) is ReportError:
             request.asked.pop(socket, None)
-            if request.asked:  # another server may still succeed
+            if request.asked:
+                # Hold the error back, because another server may still succeed.
                 request.failure = outcome
                 return effects
         del self._requests[frames[0]]
@@ -404,7 +406,7 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     """Answers pings and delivers requests. It drops requests beyond ``waiting``: their clients ask another server."""
 
     def __init__(self, waiting: int) -> None:
-        self.refused = 0  # messages that are neither a ping nor a request
+        self.refused = 0
         self.dropped = 0
         self._max_unanswered = waiting
         self._unanswered = 0
@@ -422,7 +424,7 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
         return [DeliverItem(FreelanceRequest(frames[0], frames[1], frames[2:]))]
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
-        """Answer a request. Each must be answered or abandoned once."""
+        """Send the reply to a request. Call either this method or ``abandon`` exactly once per request."""
         self._unanswered -= 1
         if type(body) is ErrorReply and not accepts_errors([request.control]):
             return []

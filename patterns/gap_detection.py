@@ -157,7 +157,11 @@ class AsyncNumberedPublisher(_NumberedPublisher, AsyncHandle[None]):
 
 
 def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | None) -> SocketConfig:
-    """``XPUB_VERBOSE`` reports repeated subscriptions: subscribers may return before ZeroMQ notices that they left."""
+    """Return the configuration of a publisher's XPUB socket.
+
+    ``XPUB_VERBOSE`` reports duplicate subscriptions too, because a subscriber may reconnect before ZeroMQ has noticed
+    that its old connection is dead.
+    """
     defaults: Options = {zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED}
     return SocketConfig(zmq.XPUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes)
 
@@ -250,7 +254,7 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
         return None
 
     def __iter__(self) -> Iterator[Published | Missed]:
-        """Everything that arrives, until ``stop`` is called."""
+        """Yield every message, and ``Missed`` for every gap, until ``stop`` is called."""
         while (item := self.receive()) is not None:
             yield item
 
@@ -265,7 +269,8 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
             return await self._receive_newest()
         item = await self._driver.next()
         if self._machine.take(item):
-            self._driver.act(lambda now: ())  # the machine's deadline has changed
+            # The machine's deadline has changed. This empty step makes the driver reset its timer.
+            self._driver.act(lambda now: ())
         return self._decode(item) if self._codec.has_values else item
 
     async def _receive_newest(self) -> Published:
@@ -300,12 +305,18 @@ HIGHEST: Final = 2**62  # Sequence numbers never get this high, so such a messag
 class HeaderKind(enum.Enum):
     """The type of a publisher's message, which determines the meaning of the header's number."""
 
-    MESSAGE = b"M"  # the number of this message in its topic
-    TAIL = b"T"  # the number of the topic's next message
-    HELLO = b"H"  # Confirms the subscription. The number is unused.
-    BEGIN = b"B"  # the number of the first message that the subscriber is to get
-    END = b"E"  # Ends a page of topics. The number is the next page's position, or 0 after the last page.
-    GONE = b"G"  # messages below this number are no longer kept
+    # Carries a published message, with its sequence number in the topic.
+    MESSAGE = b"M"
+    # Announces the topic's next sequence number, so that subscribers can detect a lost last message.
+    TAIL = b"T"
+    # Confirms the subscription. The number is unused.
+    HELLO = b"H"
+    # Tells a joining subscriber at which sequence number to start reading a topic.
+    BEGIN = b"B"
+    # Ends a page of topics. The number is the next page's position, or 0 after the last page.
+    END = b"E"
+    # Reports that the messages below this sequence number can no longer be retransmitted.
+    GONE = b"G"
 
 
 _KINDS: Final = {kind.value: kind for kind in HeaderKind}
@@ -313,7 +324,7 @@ _MESSAGE: Final = HeaderKind.MESSAGE.value
 
 
 class PublisherHeader(NamedTuple):
-    """``run`` is a random number that the publisher chooses when it starts."""
+    """The header frame of a publisher's message. ``run`` is a random id that changes when the publisher restarts."""
 
     kind: HeaderKind
     run: int
@@ -337,7 +348,8 @@ class SubscriberQuery(NamedTuple):
 
     kind: bytes
     identity: bytes
-    number: int  # the position of the first topic, or the number of the first message
+    # For ``T``, this is an offset in the topic list. For ``R``, it is the first sequence number to retransmit.
+    number: int
     name: bytes
 
 
@@ -380,8 +392,10 @@ def _kept_size(frames: Frames) -> int:
 
 
 class NumberedSubscriberState(enum.Enum):
-    ABSENT = "absent"  # the publisher is silent
-    JOINING = "joining"  # The subscriber is fetching each topic's first sequence number.
+    # The publisher has not confirmed the subscription yet, or has timed out.
+    ABSENT = "absent"
+    # The subscriber is fetching each topic's first sequence number.
+    JOINING = "joining"
     LISTENING = "listening"
 
 
@@ -404,7 +418,8 @@ STATES: Final = StateTable(
     ],
 )
 
-_LISTENING: Final = NumberedSubscriberState.LISTENING  # looking up a member of an enum is slow
+# The fast path uses this constant, because looking up an enum member is slow.
+_LISTENING: Final = NumberedSubscriberState.LISTENING
 
 SubscriberEffects = list[Effect[Published | Missed]]
 
@@ -445,7 +460,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
-        self._full: dict[bytes, None] = {}  # These topics have no deadline until the user takes messages.
+        # The buffers of these topics may be full, so their retransmission timers are checked again when the user reads.
+        self._full: dict[bytes, None] = {}
         # This maps each prefix whose topic list is incomplete to the position of its next page.
         self._next_pages: dict[bytes, int] = {}
         self._topics_received_in_page = 0
@@ -456,7 +472,11 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._no_repair_before = -math.inf
 
     def start(self, now: float) -> SubscriberEffects:
-        """Subscribe. The private topic comes last, so its confirmation covers all subscriptions."""
+        """Send the subscriptions.
+
+        The publisher confirms only the subscriber's private reply topic. That topic is sent last, so its confirmation
+        proves that the other subscriptions are active too.
+        """
         self._silent_at = now + self._pulse.silence_s
         return [SendMessage(PUBLISHER, [b"\1" + topic]) for topic in (*self._prefixes, HEARTBEAT, self._private)]
 
@@ -507,18 +527,21 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return max(BACKLOG_BYTES, self._window_bytes)
 
     def overflowed(self, now: float, socket: str) -> SubscriberEffects:
-        """Request every topic's position, because a quiet topic may have lost both its last message and its TAIL."""
+        """Request every topic's sequence number again after the driver has dropped messages.
+
+        Otherwise, the loss of an idle topic's last message could go unnoticed.
+        """
         if self._run is None or self.state is NumberedSubscriberState.ABSENT:
             return []
         self._silent_at = now + self._pulse.silence_s
         return self._join(now, self._run)
 
     def handle_timeout(self, now: float) -> SubscriberEffects:
-        """Ask for what is missing. If the publisher is silent, subscribe on a new connection."""
+        """Request missing messages. If the publisher has timed out, subscribe again on a new connection."""
         if now >= self._silent_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
             self._ask_at = math.inf
-            # Until the subscriber has joined, it could not detect a message that is lost between two connections.
+            # Keep a live connection until the starting sequence numbers are known: a loss would go undetected.
             return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
@@ -552,7 +575,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return item
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
-        """Forget the publisher's run, so that the next connection reports a gap of unknown size."""
+        """Handle an unread item that is discarded: the next connection then reports a gap of unknown size."""
         self._run = None
         return []
 
@@ -570,7 +593,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._receive_topic(now, frames[0], header, frames[1:])
 
     def _begin_run(self, run: int) -> SubscriberEffects:
-        """Forget the topics of the publisher's previous run, and report that their last messages may be lost."""
+        """Reset all topics for a newly started publisher, and report that their last messages may be lost."""
         lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._topics]
         self._is_from_first = self._wants_first or self._run is not None
         self._run = run
@@ -586,7 +609,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return [*lost, *self._ask_for_topics(now)]
 
     def _ask_for_topics(self, now: float) -> SubscriberEffects:
-        """Ask for one page of one prefix at a time. When all topics are known, the subscriber has joined."""
+        """Request the next page of the publisher's topic list, or finish joining if the list is complete."""
         self._topics_received_in_page = 0
         self._asked_for_topics_at = now
         self._ask_at = now + self._pulse.heartbeat_s
@@ -597,7 +620,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._change_state(NumberedSubscriberEvent.END)
         effects: SubscriberEffects = []
         for topic, subscriber in self._topics.items():
-            if subscriber.expected is None:  # the topic is newer than the publisher's answer
+            if subscriber.expected is None:
+                # The topic was created after the publisher sent its list, so read it from the first message.
                 effects += self._carry_out(topic, subscriber.receive_subscribed(now, 1))
         return effects
 
@@ -635,7 +659,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._carry_out(topic, effects)
 
     def _carry_out(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
-        """Translate a topic's effects into this machine's, and record the topic's deadline."""
+        """Convert the effects of a ``TopicSubscriber`` to effects for the driver, and record its next deadline."""
         subscriber = self._topics[topic]
         translated = SubscriberEffects()
         for effect in effects:
@@ -771,12 +795,13 @@ class _PublishedTopic:
 
     def __init__(self) -> None:
         self.next_number = 1
-        self.kept: deque[Frames] = deque()  # the last messages, without a gap
+        # The retransmission buffer holds the topic's most recent consecutive messages.
+        self.kept: deque[Frames] = deque()
         self.last: Frames | None = None  # New subscribers get this message first.
 
 
 class NumberedPublisherMachine(PatternMachine[Any]):
-    """Numbers and keeps messages. ``run`` is a new random number with each start.
+    """Numbers messages, and buffers them for retransmission. ``run`` is a random id that changes at each restart.
 
     A plain SUB socket has no private topic. When one subscribes, the last messages are therefore republished to all
     subscribers of their topics. A ``NumberedSubscriber`` discards these duplicates by their sequence numbers.
@@ -799,9 +824,11 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         self._heartbeat_s = heartbeat_s
         self._keeps_last = keeps_last
         self._topics: dict[bytes, _PublishedTopic] = {}
-        self._kept_order: deque[_PublishedTopic] = deque()  # the topic of each kept message, the oldest first
+        # This lists the topic of each buffered message, oldest first, which is the order of eviction.
+        self._kept_order: deque[_PublishedTopic] = deque()
         self._kept_bytes = 0
-        self._active: dict[bytes, _PublishedTopic] = {}  # topics with messages since the last heartbeat
+        # These topics have had messages since the last heartbeat.
+        self._active: dict[bytes, _PublishedTopic] = {}
         self._heartbeat_at = 0.0
         self._new_prefixes: Counter[bytes] = Counter()  # Counts new subscriptions that may be plain SUB sockets.
         self._topics_to_republish: Iterator[bytes] = iter(())

@@ -35,18 +35,20 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 logger = logging.getLogger("zmesh.patterns")
 
-# ZAP domains.
+# These ZAP domains tell the authenticator whether a socket admits only known keys, or any key.
 IRONHOUSE: Final = b"ironhouse"
 STONEHOUSE: Final = b"stonehouse"
 
-RESCAN_S: Final = 1.0  # how soon a client is disconnected after its key file was removed
+# The key directory is scanned at this interval, to disconnect clients whose key files were removed.
+RESCAN_S: Final = 1.0
 MTIME_STEP_S: Final = 2.0  # On some file systems, two changes within this time get the same timestamp.
 
 Z85_CHARACTERS: Final = 40  # This is the length of an encoded key.
 MAX_CERTIFICATE_BYTES: Final = 64 * 1024
 _PUBLIC_KEY: Final = re.compile(rb"^\s*public-key\s*=", re.MULTILINE)
 
-ZAP: Final = "zap"  # the name of the socket on which ZeroMQ asks who may connect
+# The name of the socket that receives ZeroMQ's authentication (ZAP) requests.
+ZAP: Final = "zap"
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # ZeroMQ sends authentication requests to this fixed address.
 
 
@@ -155,7 +157,7 @@ def _load(file: str | Path) -> tuple[bytes, bytes | None]:
 
 
 def _write(file: Path, text: str, mode: int) -> None:
-    """Write a new file, which has this mode from the beginning."""
+    """Create a file with the permissions ``mode`` from the start, so that a secret key is never exposed."""
     with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as written:
         written.write(text)
 
@@ -197,7 +199,8 @@ class AllowedKeys:
 
     def __init__(self, allowed: Mapping[bytes, str] | str | Path) -> None:
         """Load the keys. An unreadable directory raises ``KeystoreError`` here, but is only logged later."""
-        self._amended: dict[bytes, str | None] = {}  # None for a key that is denied
+        # These entries override the directory. A name of None denies the key.
+        self._amended: dict[bytes, str | None] = {}
         self._directory: Path | None = None
         self._names: dict[bytes, str] = {}
         self._files: dict[str, tuple[object, bytes | None]] = {}  # Maps file names to (version, key).
@@ -227,7 +230,7 @@ class AllowedKeys:
         return self._names.get(public)
 
     def take_revoked(self) -> set[bytes]:
-        """Read the directory. Returns the keys that have lost their files since the last call."""
+        """Rescan the directory, and return the keys whose files have been removed since the last call."""
         self._scan()
         removed = self._removed
         self._removed = set()
@@ -257,7 +260,7 @@ class AllowedKeys:
         self._names = names
 
     def _read(self, file: Path) -> tuple[object, bytes | None]:
-        """The file's version and key. It is parsed, and reported if damaged, only once for each version."""
+        """Return a fingerprint of the file's metadata, and its public key. An unchanged file is not parsed again."""
         try:
             status = file.stat()
         except OSError:
@@ -355,7 +358,7 @@ class IronhouseDoor(_IronhouseDoor):
         self._start()
 
     def close(self) -> None:
-        """End the thread. After that the context can be terminated."""
+        """Stop the authenticator's thread. Call this before you terminate the context."""
         self._stop()
 
     def __enter__(self) -> Self:
@@ -380,7 +383,9 @@ class AsyncIronhouseDoor(_IronhouseDoor):
 VERSION: Final = b"1.0"
 ACCEPTED = (b"200", b"OK")
 REFUSED = (b"400", b"No access")
-FRAMES: Final = 9  # routing id, empty, version, request id, domain, address, identity, mechanism, key
+# The frames of a CURVE request are: routing id, delimiter, version, request id, domain, address, identity, mechanism
+# and public key.
+FRAMES: Final = 9
 KEY_BYTES: Final = 32
 MAX_REFUSALS: Final = 100
 
@@ -403,7 +408,8 @@ class ZapMachine(PatternMachine[None]):
         address = frames[5].decode("utf-8", "replace")
         name = self._allowed.get(public)
         if name is not None:
-            host = "" if address.startswith("localhost:") else address  # over ipc, the address has a process id
+            # An ipc address includes the client's process id, so all such addresses are stored as one.
+            host = "" if address.startswith("localhost:") else address
             self.addresses.setdefault(public, set()).add(host)
         if name is None and has_key and frames[4] == STONEHOUSE:
             name = public.decode()

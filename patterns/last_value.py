@@ -29,7 +29,8 @@ from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import check_counts
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
-SOURCES: Final = "sources"  # the name of the socket that connects to the publishers
+# The name of the socket that connects to the publishers.
+SOURCES: Final = "sources"
 MAX_TOPICS: Final = 100_000
 
 

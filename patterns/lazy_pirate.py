@@ -35,14 +35,15 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 
-SERVER: Final = "server"  # the name of the client's socket
+# The name of the client's socket.
+SERVER: Final = "server"
 ONE_AT_A_TIME: Final = "this client supports one request at a time: wait for the reply, or use several clients"
 
 
 def client_socket(
     endpoint: str | Sequence[str], codec: FrameCodec, max_frame_bytes: int, options: Options | None
 ) -> SocketConfig:
-    """The socket of a client that understands error replies."""
+    """Return the configuration of a client's DEALER socket, which tells servers that it accepts error replies."""
     return SocketConfig(
         zmq.DEALER,
         endpoint,
@@ -135,7 +136,8 @@ class MultiplexedRequest:
         self.tries_left = tries
         self.sent_at = 0.0
         self.retry_at = 0.0
-        self.uploaded_bytes: dict[str, int] = {}  # Counts this attempt's reported progress on each socket.
+        # The number of bytes of the current attempt that are known to have been sent, by socket name.
+        self.uploaded_bytes: dict[str, int] = {}
 
     def begin_attempt(self, now: float, timeout_s: float) -> None:
         self.tries_left -= 1
@@ -220,7 +222,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         check_times(timeout_s=timeout_s)
         check_counts(tries=tries)
         self.state = STATES.first
-        self.refused = 0  # messages that did not answer the request
+        self.refused = 0
         self._timeout_s = timeout_s
         self._tries = tries
         self._is_numbered = is_numbered

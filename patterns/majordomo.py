@@ -296,7 +296,7 @@ def encode_service(name: str | bytes) -> bytes:
 CLIENT_HEADERS: Final[Mapping[int, tuple[bytes, ...]]] = {1: (b"", b"MDPC01"), 2: (b"MDPC02",)}
 WORKER_HEADERS: Final[Mapping[int, tuple[bytes, ...]]] = {1: (b"", b"MDPW01"), 2: (b"MDPW02",)}
 
-# What precedes the service's name in a client's request, and in the broker's answers.
+# These frames precede the service name in a client's request and in the broker's replies, by protocol version.
 REQUEST_HEADERS: Final[Mapping[int, tuple[bytes, ...]]] = {1: CLIENT_HEADERS[1], 2: (*CLIENT_HEADERS[2], b"\x01")}
 ANSWER_HEADERS: Final[Mapping[int, Mapping[WorkerCommand, tuple[bytes, ...]]]] = {
     1: {WorkerCommand.REPLY: CLIENT_HEADERS[1]},
@@ -306,7 +306,7 @@ ANSWER_HEADERS: Final[Mapping[int, Mapping[WorkerCommand, tuple[bytes, ...]]]] =
     },
 }
 
-# A worker's commands in the order of their codes, from 1 on.
+# These are the worker commands of each protocol version. A command's wire code is its position, counting from 1.
 _COMMANDS: Final[Mapping[int, Sequence[WorkerCommand]]] = {
     1: (
         WorkerCommand.READY,
@@ -327,7 +327,7 @@ _COMMANDS: Final[Mapping[int, Sequence[WorkerCommand]]] = {
 
 
 class MajordomoCodec(WorkerCodec):
-    """MDP/Worker: a header, the command's code, and what belongs to the command.
+    """The MDP/Worker wire format: a header, a one-byte command code, and the command's arguments.
 
     The Guide's brokers and workers send a heartbeat every 2.5 to 5 s.
     """
@@ -368,7 +368,7 @@ MANAGEMENT: Final = b"mmi."  # The broker itself provides the services with this
 
 
 class _VersionQueueMachine(WorkerQueueMachine):
-    """The services of one version of the protocol."""
+    """The part of the broker that serves the clients and workers of one protocol version."""
 
     def __init__(self, version: int, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
         super().__init__(MajordomoCodec(version), pulse, limits)
@@ -410,7 +410,8 @@ class MajordomoBrokerMachine(QueueMachine):
 
     def __init__(self, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
         self._versions = {version: _VersionQueueMachine(version, pulse, limits) for version in CLIENT_HEADERS}
-        self._refused = 0  # messages of neither version
+        # This counts the messages that belong to neither protocol version.
+        self._refused = 0
         self._receivers: dict[bytes, Callable[[float, bytes, Frames], list[Effect[None]]]] = {}
         for version, queue in self._versions.items():
             self._receivers[CLIENT_HEADERS[version][-1]] = queue.receive_from_client
@@ -444,7 +445,8 @@ class MajordomoBrokerMachine(QueueMachine):
         return [effect for queue in self._versions.values() for effect in queue.handle_timeout(now)]
 
     def next_deadline(self) -> float | None:
-        return self._versions[1].next_deadline()  # both versions' heartbeats are due at the same time
+        # Both versions' heartbeats are due at the same time.
+        return self._versions[1].next_deadline()
 
     def statistics(self) -> QueueStatistics:
         each = [queue.statistics() for queue in self._versions.values()]
@@ -459,7 +461,7 @@ MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # The limit is high, because 
 
 
 class MajordomoClientMachine(LazyPirateMachine):
-    """A Lazy Pirate that names a service. It delivers the parts of an answer, and an empty list after the last.
+    """A Lazy Pirate client for named services. It delivers each part of a reply, and then an empty list.
 
     The protocol does not number requests, and need not: a broker answers each request once, and when this machine gives
     up a request, it closes the connection on which the answer would come.
@@ -495,7 +497,7 @@ class MajordomoClientMachine(LazyPirateMachine):
         return MAX_UNREAD_PARTS_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[list[bytes]]]:
-        """Parts of the reply are lost, and the protocol cannot ask for them again."""
+        """Fail the request after the driver has dropped parts of its reply, which the protocol cannot retransmit."""
         if self.state is LazyPirateState.IDLE:
             return []
         error = UsageError(

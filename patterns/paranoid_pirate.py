@@ -86,7 +86,7 @@ class QueueStatistics(NamedTuple):
 
 
 class QueueMachine(PatternMachine[Any]):
-    """A queue or broker of any kind."""
+    """The base of the state machines of the Paranoid Pirate queue, the Majordomo broker and the pipeline."""
 
     @abstractmethod
     def statistics(self) -> QueueStatistics: ...
@@ -102,7 +102,7 @@ class QueueHandle(NamedListener):
         return super().endpoint(name)
 
     def statistics(self) -> QueueStatistics:
-        """How many workers and requests there are, and counters since the start."""
+        """Return the current numbers of workers and queued requests, and the totals since the queue started."""
         return self._machine.statistics()
 
 
@@ -203,7 +203,7 @@ class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
 
 
 class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
-    """Sends heartbeats while it handles a request, as long as the event loop runs."""
+    """An asyncio worker. It keeps sending heartbeats during a request, unless the handler blocks the event loop."""
 
     async def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
         """Reply to each request with ``handle(request)``, which may be a coroutine function, until cancelled.
@@ -268,12 +268,15 @@ class AsyncParanoidPirateWorker(_ParanoidPirateWorker, AsyncWorkerHandle):
 
 
 class WorkerCommand(enum.Enum):
-    """The commands of 6/PPP, 7/MDP and 18/MDP."""
+    """The commands between a queue and its workers, in Paranoid Pirate (6/PPP) and Majordomo (7/MDP and 18/MDP).
 
-    READY = "ready"  # a worker registers
+    A worker registers with READY. It answers a REQUEST with any number of PARTIAL messages, and then one REPLY.
+    """
+
+    READY = "ready"
     REQUEST = "request"
-    PARTIAL = "partial"  # a part of a reply; more follows
-    REPLY = "reply"  # a whole reply, or its last part
+    PARTIAL = "partial"
+    REPLY = "reply"
     HEARTBEAT = "heartbeat"
     DISCONNECT = "disconnect"
 
@@ -282,8 +285,10 @@ class WorkerMessage(NamedTuple):
     """A command with its arguments."""
 
     command: WorkerCommand
-    address: Sequence[bytes] = ()  # the client that gets the reply
-    body: Sequence[bytes] = ()  # the user's frames; in READY the service's name
+    # The return envelope, which routes the reply to its client.
+    address: Sequence[bytes] = ()
+    # The frames of the request or the reply. In READY, this is the service name.
+    body: Sequence[bytes] = ()
 
 
 # A reply to this address reaches no client, and only makes its worker available again.
@@ -294,7 +299,8 @@ class WorkerCodec(ABC):
     """Converts between worker messages and frames, excluding a ROUTER's routing id."""
 
     pulse = Pulse()  # These are the protocol's default heartbeat settings.
-    may_register_again = False  # whether a worker may repeat READY on the same connection
+    # If true, the protocol allows a worker to repeat READY on the same connection.
+    may_register_again = False
 
     @abstractmethod
     def encode(self, message: WorkerMessage) -> list[bytes]:
@@ -329,7 +335,8 @@ class ParanoidPirateCodec(WorkerCodec):
         if len(frames) == 1:
             command = {self.READY: WorkerCommand.READY, self.HEARTBEAT: WorkerCommand.HEARTBEAT}.get(frames[0])
             return WorkerMessage(command) if command is not None else None
-        if b"" not in frames[:-1]:  # the address may be missing
+        if b"" not in frames[:-1]:
+            # Without an empty delimiter frame, the message has no return address.
             return WorkerMessage(self._incoming, (), frames) if frames else None
         end = frames.index(b"")
         return WorkerMessage(self._incoming, frames[:end], frames[end + 1 :])
@@ -397,7 +404,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         longest_pause_s: float = 8.0,
     ) -> None:
         self.state = WORKER_STATES.first
-        self.refused = 0  # messages that no queue should send
+        self.refused = 0
         self._codec = codec
         self._ready = WorkerMessage(WorkerCommand.READY, body=[service] if service else ())
         self._pulse = setting("pulse", pulse, codec.pulse)
@@ -456,12 +463,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._lost_at = now + self._pulse.silence_s
         message = WorkerMessage(WorkerCommand.REPLY, self._address, body)
         if type(body) is ErrorReply and not accepts_errors(self._address):
-            # Give the request back. DISCONNECT would do that too, but crashes the Guide's Python broker.
+            # This client cannot read errors, so make the queue reassign the request. DISCONNECT would do that too, but
+            # crashes the ZeroMQ Guide's Python broker.
             message = self._ready if self._codec.may_register_again else message._replace(address=NOBODY)
         return [*self._send(now, message), *self._begin_next()]
 
     def abandon(self, now: float, item: list[bytes]) -> WorkerEffects:
-        """Leave the queue, which then gives the request to another worker, until ``resume``."""
+        """Disconnect after a failed handler, so that the queue reassigns the request. ``resume`` registers again."""
         if self.state not in (WorkerState.WORKING, WorkerState.ORPHANED):
             return []
         farewell = self.leave(now)
@@ -469,7 +477,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return [*farewell, ReopenSocket(QUEUE, lingers=bool(farewell))]
 
     def resume(self, now: float) -> WorkerEffects:
-        """Take requests again, if the handler has failed before."""
+        """Register with the queue again, if ``abandon`` has disconnected this worker."""
         if self.state is not WorkerState.STOPPED:
             return []
         self.state = WORKER_STATES.after(self.state, WorkerEvent.RESUME)
@@ -532,7 +540,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
 
 
 class RegisteredWorkerState(enum.Enum):
-    """A worker, as its queue sees it."""
+    """The state of a worker, as tracked by the queue."""
 
     IDLE = "idle"
     BUSY = "busy"
@@ -560,7 +568,7 @@ REGISTERED_WORKER_STATES: Final = StateTable(
 
 
 class RegisteredWorker:
-    """A worker that has sent READY. It is lost at ``lost_at`` unless it sends something before."""
+    """The queue's record of a worker, which is considered dead if it stays silent until ``lost_at``."""
 
     __slots__ = (
         "asked_at",
@@ -578,7 +586,8 @@ class RegisteredWorker:
         self.service = service
         self.state = REGISTERED_WORKER_STATES.first
         self.request: QueuedRequest | None = None
-        self.asked_at = 0.0  # when the request was sent
+        # This is the time at which the current request was sent to the worker.
+        self.asked_at = 0.0
         self.lost_at = 0.0
         self.reply_by = 0.0
         # Many workers cannot send heartbeats while they are busy, so their silence does not indicate a failure.
@@ -622,18 +631,19 @@ class ServiceQueue:
 
 
 class WorkerQueueMachine(QueueMachine):
-    """Hands requests to workers, and to others when a worker is lost. A subclass adds the protocol's clients.
+    """Dispatches requests to workers, and reassigns those of lost workers. Subclasses implement the client side.
 
-    Clients are never told that a request was dropped: they ask again by themselves. Dropped requests are counted.
+    Clients are never told that a request was dropped: they retry after a timeout. Dropped requests are counted.
     """
 
     def __init__(self, codec: WorkerCodec, pulse: Pulse | None = None, limits: Limits | None = None) -> None:
-        self.refused = 0  # messages that break the protocol
+        self.refused = 0
         self._codec = codec
         self._pulse = setting("pulse", pulse, codec.pulse)
         self._limits = setting("limits", limits, Limits())
         self._services: dict[bytes, ServiceQueue] = {}
-        self._workers: dict[bytes, RegisteredWorker] = {}  # by routing id
+        # The keys are the workers' routing ids.
+        self._workers: dict[bytes, RegisteredWorker] = {}
         self._heartbeat_at: float | None = None
         self._waiting = self._replies = self._lost = self._dropped = 0
         self._heartbeat = codec.encode(WorkerMessage(WorkerCommand.HEARTBEAT))
@@ -854,7 +864,7 @@ class WorkerQueueMachine(QueueMachine):
 
 
 class ParanoidPirateMachine(WorkerQueueMachine):
-    """The queue of 6/PPP. Its clients send what a REQ socket sends."""
+    """The state machine of the Paranoid Pirate queue (6/PPP). Clients use the message format of a REQ socket."""
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket != CLIENTS:

@@ -61,7 +61,7 @@ class _Watch(ABC):
                 self._read_one()
 
     def _reached(self, counted: Callable[[], int]) -> int:
-        """Read all pending events, and return the highest count that an arrival has reached, or the current count.
+        """Process all pending events, and return the peak number of peers: either now, or just after a peer arrived.
 
         A peer may connect and leave between two calls, and ``wait`` must not miss that peer.
         """

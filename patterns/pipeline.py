@@ -39,7 +39,8 @@ from zmesh.patterns.paranoid_pirate import (
 
 AT_ONCE: Final = 1000
 
-Task = Any  # one frame or a list of frames; with a codec, a value
+# A task is one frame, a list of frames or, with a codec, one value.
+Task = Any
 
 
 class TaskDone(NamedTuple):
@@ -183,7 +184,7 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
 
 
 class PipelineMachine(WorkerQueueMachine):
-    """A queue whose only client is the program itself."""
+    """A Paranoid Pirate queue that takes its requests from the local program, instead of from a client socket."""
 
     def __init__(self, pulse: Pulse | None, limits: Limits) -> None:
         super().__init__(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
@@ -207,7 +208,7 @@ class PipelineMachine(WorkerQueueMachine):
         return self.receive_from_worker(now, frames[0], frames[1:])
 
     def backlog_bytes(self, socket: str) -> float:
-        """A dropped result would be computed again. The protocol bounds the backlog at one result per worker."""
+        """Never drop unread results, which would have to be recomputed. There is at most one per worker anyway."""
         return math.inf
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:

@@ -74,7 +74,7 @@ class _PlainSubscriber(Handle[bool]):
         self._drive(self._machine, configs, context)
 
     def _take(self) -> list[Any]:
-        """The next message. The list is empty if the message was dropped, or if the codec rejects it."""
+        """Remove and decode the next message. Returns an empty list if it was dropped, or if the codec rejects it."""
         if self._machine.skips_messages:
             self._driver.receive_all()
         if self._machine.dropped > self._logged_drops and time.monotonic() >= self._log_at:
@@ -144,7 +144,10 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
 
 
 class PlainSubscriberMachine(PatternMachine[bool]):
-    """Holds the unread messages, so that it can drop or replace them. For each item, the user calls ``take`` once."""
+    """Buffers unread messages, so that they can be dropped or replaced by newer ones.
+
+    The machine delivers only notifications. For each notification, the caller must call ``take`` to get a message.
+    """
 
     def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
         self.skips_messages = newest

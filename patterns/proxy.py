@@ -74,7 +74,7 @@ class AsyncPublicationProxy(_PublicationProxy, AsyncHandle[None]):
 
 
 class PublicationProxyMachine(PatternMachine[None]):
-    """Passes publications one way, and whatever subscribers send the other."""
+    """Forwards messages from publishers to subscribers, and subscriptions in the opposite direction."""
 
     def __init__(self) -> None:
         self.published = 0
@@ -143,11 +143,12 @@ class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
     """``RequestProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
 
 
-POLL_INTERVAL_S: Final = 0.05  # ZeroMQ does not signal when a server has connected
+# Queued requests are retried at this interval, because ZeroMQ does not signal when a server connects.
+POLL_INTERVAL_S: Final = 0.05
 
 
 class RequestProxyMachine(PatternMachine[None]):
-    """Passes requests and answers on, and holds requests that no server has room for."""
+    """Forwards requests and replies, and queues requests while no server can accept them."""
 
     def __init__(self, *, waiting: int = MAX_WAITING, waiting_s: float = WAITING_S) -> None:
         check_counts(waiting=waiting)

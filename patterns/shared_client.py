@@ -115,7 +115,8 @@ class SharedClient:
             context=context,
         )
         self._is_closed = False
-        self._locks: dict[int, threading.Lock] = {}  # by process id
+        # There is one lock per process id, because a forked child may inherit a lock that is held.
+        self._locks: dict[int, threading.Lock] = {}
         self._start()
 
     def request(self, *frames: Any) -> Body:
@@ -194,7 +195,7 @@ class SharedClient:
 
 
 class SharedClientMachine(PatternMachine[list[bytes]]):
-    """Sends requests with the frames of a REQ socket that has ``REQ_CORRELATE`` set, without waiting in between.
+    """Pipelines numbered requests over one connection, in the format of a REQ socket with ``REQ_CORRELATE``.
 
     A request that times out is sent again. If no message at all has arrived since it was sent, the client reconnects
     and resends all pending requests.

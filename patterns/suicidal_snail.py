@@ -38,7 +38,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 MAX_DELAY_S: Final = 1.0
 MAX_WAITING: Final = 100_000
 
-FEED: Final = "feed"  # the name of the socket on either side
+# The name of both the publisher's socket and the subscriber's socket.
+FEED: Final = "feed"
 
 
 @exported_from("zmesh.patterns")
@@ -68,7 +69,7 @@ class _SnailPublisher(Listener[None]):
         self._drive(self._machine, {FEED: config}, context)
 
     def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
-        """Send a message to all who subscribe to the topic, or to a prefix of it. It never waits.
+        """Send a message to the subscribers of the topic, or of a prefix of it, without blocking.
 
         With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
         """
@@ -138,7 +139,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
         self._drive(self._machine, {FEED: config}, context)
 
     def _decode(self, frames: list[bytes]) -> list[Any] | None:
-        """The topic and the value; None for a message that the codec rejects."""
+        """Decode a message to ``[topic, value]``, or return None if the codec rejects it."""
         values = self._codec.decode_published(frames[0], frames[1:])
         return [frames[0], *values] if values else None
 
@@ -148,7 +149,7 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
     """A subscriber that raises ``TooSlow`` instead of delivering stale messages: ``for topic, value in subscriber``."""
 
     def next(self, timeout_s: float | None = None) -> list[Any] | None:
-        """The next message: its topic, then its frames or its value. None after ``timeout_s``, or after ``stop``.
+        """Return the next message as ``[topic, *frames]`` or ``[topic, value]``, or None after a timeout or ``stop``.
 
         Raises ``TooSlow`` if the subscriber has fallen behind, and on every call after that.
         """
@@ -171,7 +172,7 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
                 timeout_s = max(timeout_s - (time.monotonic() - began), 0.0)
 
     def __iter__(self) -> Iterator[list[Any]]:
-        """Every message, until ``stop`` is called."""
+        """Yield every message, until ``stop`` is called."""
         return iter(self.next, None)
 
 
@@ -201,7 +202,8 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
 # -- the publisher's machine -------------------------------------------------------------------------------------------
 
 RUN_BYTES: Final = 8
-_STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")  # the run, and the publisher's time in microseconds
+# A timestamp holds the publisher's random run id, which changes at each restart, and its time in microseconds.
+_STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")
 
 
 class SnailPublisherMachine(PatternMachine[None]):
@@ -235,9 +237,11 @@ STATES: Final = StateTable(
     ],
 )
 
-BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING  # raising ``waiting`` raises the limit in bytes too
+# The backlog may use this many bytes per allowed message, so a higher ``waiting`` also raises its size limit.
+BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING
 MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
-DRIFT: Final = 0.0002  # how far two clocks of 100 ppm may drift apart, in seconds per second
+# Two clocks that are each accurate to 100 ppm drift apart by at most this many seconds per second.
+DRIFT: Final = 0.0002
 
 
 class PublisherClock:
@@ -273,7 +277,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         check_times(max_delay_s=max_delay_s)
         check_counts(waiting=waiting)
         self.state = STATES.first
-        self.refused = 0  # messages that no publisher of this pattern sends
+        self.refused = 0
         self._max_delay_s = max_delay_s
         self._max_waiting = waiting
         self._waiting = 0
@@ -326,7 +330,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         return [ReportError(self._too_slow())]
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
-        """The frames of the message, or of the one that has replaced it. Raises ``TooSlow`` if that is too old."""
+        """Return the frames of ``message``, or of a newer message that replaced it. Raises ``TooSlow`` if stale."""
         self._waiting -= 1
         self._oldest_since = now
         if self._newest is not None:

@@ -59,9 +59,10 @@ from zmesh.patterns.paranoid_pirate import WorkerMachine
 
 WEEK_S: Final = 7 * 24 * 3600.0
 MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
-POLL_S: Final = 0.1  # how often ``wait`` asks for an answer
+# A client's ``wait`` polls for the reply at this interval.
+POLL_S: Final = 0.1
 
-# The first frame of Titanic's answers.
+# Each reply of a Titanic server starts with one of these status codes.
 OK: Final = b"200"
 PENDING: Final = b"300"
 UNKNOWN: Final = b"400"
@@ -69,7 +70,7 @@ ERROR: Final = b"500"
 
 
 class JobKind(enum.Enum):
-    """What a ``DiskJob`` does. The first three have the names of the services that need them."""
+    """The type of a storage operation. The first three values are also the names of Titanic's Majordomo services."""
 
     SAVE_REQUEST = "titanic.request"
     FIND_ANSWER = "titanic.reply"
@@ -168,7 +169,7 @@ def _read_id(frames: list[bytes] | None) -> str:
 
 
 def _read_answer(kind: JobKind, parts: list[list[bytes]]) -> list[bytes] | None:
-    """The frames after the status; None if the request has no answer yet. Raises ``PeerError``."""
+    """Return a reply's frames after the status code, or None for PENDING. Raises ``PeerError`` for a failure."""
     first, *frames = (frame for part in parts for frame in part)
     status = bytes(first)
     if status.startswith(OK):
@@ -292,7 +293,7 @@ REQUEST_ID: Final = re.compile(rb"[0-9A-Za-z]{32}")
 
 
 class StoredRequestState(enum.Enum):
-    """A request that is on the disk."""
+    """The state of a stored request. ASKED means that it is being forwarded to its service."""
 
     WAITING = "waiting"
     ASKED = "asked"
@@ -334,9 +335,9 @@ class _Caller:
 
 
 class TitanicMachine(PatternMachine[DiskJob]):
-    """Runs the three workers and the callers. It remembers the ids and services of requests, and no bodies.
+    """The Titanic server: three Majordomo workers that serve clients, and ``callers`` that forward stored requests.
 
-    A service that does not reply is retried after ``retry_s``.
+    Request bodies are kept on disk only. A service that does not reply is retried after ``retry_s``.
     """
 
     def __init__(
@@ -367,11 +368,11 @@ class TitanicMachine(PatternMachine[DiskJob]):
 
     @property
     def sockets(self) -> list[str]:
-        """The names of its DEALERs, which all connect to the broker."""
+        """The names of the server's DEALER sockets: one connection to the broker per Majordomo worker and client."""
         return list(self._parts)
 
     def restore(self, requests: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add the requests that are on the disk without an answer: ids and services. Call this before ``start``."""
+        """Queue the unanswered requests from the disk, given as (id, service) pairs. Call this before ``start``."""
         for request_id, service in requests:
             if request_id not in self._states:  # A reopened server already knows some requests.
                 self._add(request_id, service)
@@ -459,7 +460,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return self._translate(now, name, self._workers[name].reply(now, [UNKNOWN]))
 
     def _ask_services(self, now: float) -> Effects:
-        """Give waiting requests to idle callers."""
+        """Assign a waiting request to each idle ``_Caller``, which forwards the request to its service."""
         effects: Effects = []
         for name, caller in self._callers.items():
             if not caller.request_id and self._choose_request(caller):
@@ -606,12 +607,12 @@ class TitanicStore:
         }
 
     def unanswered(self) -> list[tuple[bytes, bytes]]:
-        """The ids and services of the requests without an answer, the oldest first."""
+        """Return the id and the service of each unanswered request, oldest first."""
         rows = self._file.execute("SELECT request_id, request FROM requests WHERE answer IS NULL ORDER BY position")
         return [(request_id, next(_unpack(request))) for request_id, request in rows]
 
     def do(self, job: DiskJob) -> tuple[bytes, Frames]:
-        """The job's status and frames. ``ERROR`` means that the disk is full or has failed, and nothing has changed."""
+        """Run a storage operation, and return its status code and result. After ``ERROR``, the file is unchanged."""
         try:
             with self._lock:
                 return self._do[job.kind](job)
@@ -619,7 +620,8 @@ class TitanicStore:
             return ERROR + b" " + str(error).encode(), ()
 
     def close(self) -> None:
-        with self._lock:  # a thread may still be doing a job that nobody waits for any more
+        # Wait for the lock, because another thread may still be running an operation whose caller was cancelled.
+        with self._lock:
             self._file.close()
 
     def _save_request(self, job: DiskJob) -> tuple[bytes, Frames]:

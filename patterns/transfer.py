@@ -150,7 +150,7 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
 
 
 class ChunkRequest(NamedTuple):
-    """A chunk that a client has granted credit for: the client, its attempt, and the chunk's name and number."""
+    """Asks the server's ``read`` function for chunk ``number`` of the data called ``name``, on behalf of a client."""
 
     client: bytes
     attempt: int
@@ -193,7 +193,8 @@ class _TransferServer(Listener[ChunkRequest]):
 
     def _reply(self, request: ChunkRequest, chunk: Any) -> None:
         if chunk is not None:
-            (chunk,) = self._codec.encode((chunk,), True)  # ``read`` may fill the same buffer again
+            # Copy the chunk, because ``read`` may reuse its buffer.
+            (chunk,) = self._codec.encode((chunk,), True)
         self._driver.act(self._machine.reply, request, chunk)
 
     def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
@@ -259,11 +260,11 @@ class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-# From the client.
+# The client sends these message types.
 FETCH: Final = b"\x01"
 CREDIT: Final = b"\x02"
 STOP: Final = b"\x03"
-# From the server.
+# The server sends these message types.
 CHUNK: Final = b"\x11"
 END: Final = b"\x12"
 REFUSED: Final = b"\x13"
@@ -275,7 +276,7 @@ _CREDIT: Final = struct.Struct(">QQ")
 
 
 class TransferHeader(NamedTuple):
-    """The first frame: the kind of the message, the client's attempt, and the number of the chunk that it is about."""
+    """The first frame of every message, with the message type, the client's attempt number and the chunk number."""
 
     kind: bytes
     attempt: int
@@ -297,7 +298,7 @@ def encode_credit(grant: StreamCredit) -> bytes:
 
 
 def decode_credit(frames: Frames) -> StreamCredit | None:
-    """The credit in the last frame; None if there is none."""
+    """Decode the flow control credit in the last frame, or return None if that frame is missing or invalid."""
     if not frames or len(frames[-1]) != _CREDIT.size:
         return None
     return StreamCredit(*_CREDIT.unpack(frames[-1]))
@@ -309,7 +310,8 @@ def decode_credit(frames: Frames) -> StreamCredit | None:
 class TransferClientState(enum.Enum):
     IDLE = "idle"
     FETCHING = "fetching"
-    ENDED = "ended"  # the user has not taken everything yet
+    # The transfer has finished or failed, but the user has not read all buffered chunks yet.
+    ENDED = "ended"
 
 
 class TransferClientEvent(enum.Enum):
@@ -405,7 +407,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return math.inf
 
     def take(self, now: float, chunk: Chunk) -> list[Effect[Chunk]]:
-        """The user has taken this chunk, so there is room for another."""
+        """Record that the user has read a chunk, and grant the server more credit if enough buffer space is free."""
         if chunk.body is None:
             return []
         grant = self._sink.take(len(chunk.body))
@@ -418,7 +420,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return [SendMessage(SERVER, [TransferHeader(CREDIT, self._attempt).encode(), encode_credit(grant)])]
 
     def handle_timeout(self, now: float) -> list[Effect[Chunk]]:
-        """Ask for the rest on a new connection, or give up."""
+        """Resume the transfer on a new connection, or fail with ``RequestTimeout`` after the last attempt."""
         if self._deadline is None or now < self._deadline:
             return []
         if self._tries_left:
@@ -430,7 +432,8 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return [ReopenSocket(SERVER), ReportError(error)]
 
     def next_deadline(self) -> float | None:
-        return self._deadline  # None while the user has chunks to take
+        # There is no deadline while chunks are unread, because the server may be waiting for credit.
+        return self._deadline
 
     @property
     def next_number(self) -> int:
@@ -467,7 +470,8 @@ class _Transfer:
     def __init__(self, first: ChunkRequest) -> None:
         self.next_chunk = first
         self.source = StreamSource()
-        self.is_requested = False  # whether ``next_chunk`` was delivered
+        # This is true while ``serve`` has been asked to read ``next_chunk``, and has not replied yet.
+        self.is_requested = False
         self.used_at = 0.0
 
 
@@ -477,8 +481,9 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
     def __init__(self, *, idle_s: float = IDLE_S, transfers: int = MAX_TRANSFERS) -> None:
         check_times(idle_s=idle_s)
         check_counts(transfers=transfers)
-        self.refused = 0  # messages that are garbage, or belong to no transfer
-        self.dropped = 0  # transfers beyond the limit
+        self.refused = 0
+        # This counts the transfers that were ignored because too many were in progress.
+        self.dropped = 0
         self._idle_s = idle_s
         self._max_transfers = transfers
         self._transfers: dict[bytes, _Transfer] = {}  # The keys are clients, least recently used first.
@@ -511,7 +516,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return {client: not transfer.source.may_send for client, transfer in self._transfers.items()}
 
     def progress(self, now: float, progress: Progress) -> None:
-        """A client that is still receiving its window is not idle."""
+        """Restart the idle timeout of a client that is still downloading chunks over a slow link."""
         transfer = self._transfers.pop(progress.peer, None)
         if transfer is not None:
             transfer.used_at = now
@@ -544,7 +549,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return []
 
     def handle_timeout(self, now: float) -> list[Effect[ChunkRequest]]:
-        """Forget clients that were idle for long. A client that comes back asks for the rest."""
+        """Forget the transfers that have been idle for ``idle_s``. Their clients can still resume with a new FETCH."""
         deadline = self.next_deadline()
         while deadline is not None and deadline <= now:
             del self._transfers[next(iter(self._transfers))]

@@ -17,7 +17,7 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-# While the machine has no deadline, sampling only looks for connection faults, so it can be less frequent.
+# While the machine has no deadline, the periodic check only looks for connection faults, so it can run less often.
 IDLE_SAMPLE_INTERVAL_S: Final = 1.0
 
 
@@ -41,14 +41,15 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._waiting: dict[int, asyncio.Future[Item]] = {}
         self._arrived: asyncio.Queue[DeliverItem[Item] | ReportError] = asyncio.Queue()
         self.lock = asyncio.Lock()  # Serializes calls to a machine that handles one request at a time.
-        self._has_reader = False  # whether ``next`` was ever called
+        # Until ``next`` has been called, errors are also reported to the event loop, so that they are not overlooked.
+        self._has_reader = False
         self._read_soon: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         # The timer's deadline is stored here, because uvloop's handle has no ``when()`` if it is already due.
         self._timer_at = 0.0
 
     async def open(self) -> None:
-        """Open the sockets, for the first time or again."""
+        """Open or reopen the sockets on the running event loop."""
         if type(asyncio.get_running_loop()).add_reader is asyncio.AbstractEventLoop.add_reader:
             raise UsageError(
                 f"{self._owner} cannot run on the default event loop of Windows, which cannot poll ZeroMQ sockets: "
@@ -68,7 +69,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._set_timer()
 
     def forget_after_fork(self) -> None:
-        """Also forget the timer and the waiting tasks, which belong to the parent's event loop."""
+        """Discard the parent's sockets, timer and waiting tasks in a forked child."""
         super().forget_after_fork()
         self._abandoned_tickets += [0, *self._waiting]
         self._waiting = {}
@@ -102,12 +103,12 @@ class AsyncDriver(Driver[Item], Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call a method of the machine with the time and these arguments, and carry out its effects."""
+        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
         super().act(step, *arguments, **keywords)
         self._set_timer()
 
     def receive_all(self) -> None:
-        """Receive all that has arrived, without waiting."""
+        """Pass all waiting messages to the machine, without blocking."""
         super().receive_all()
         self._set_timer()
 
@@ -117,7 +118,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         *arguments: P.args,
         **keywords: P.kwargs,
     ) -> Item:
-        """Call ``begin`` with the time, a ticket and these arguments, and wait for the ticket's result.
+        """Start an operation with ``begin(now, ticket, ...)``, and wait for its result. The ticket is a new call id.
 
         If the waiting task is cancelled, the machine's ``cancel`` is called.
         """
@@ -137,7 +138,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
             self._waiting.pop(ticket, None)
 
     async def next(self) -> Item:
-        """The next item that arrives. Raises ``UsageError`` while the driver is not open."""
+        """Wait for the next item that the machine delivers. Raises ``UsageError`` if the driver is not open."""
         self._has_reader = True
         if self._arrived.empty():
             self._check_open()
@@ -150,7 +151,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         return outcome.item
 
     def discard_arrived(self) -> None:
-        """Drop the items that nobody has taken."""
+        """Drop the delivered items that ``next`` has not returned yet."""
         if self.is_open:
             self._take_arrived()
 
@@ -283,5 +284,5 @@ async def until_free(is_busy: Callable[[], bool]) -> None:
 
 
 async def awaited(result: Result | Awaitable[Result]) -> Result:
-    """The result of a user's function, which may be a coroutine function or a plain one."""
+    """Return the result of a user's function, after awaiting it if the function was async."""
     return await result if inspect.isawaitable(result) else result

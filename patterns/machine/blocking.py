@@ -38,7 +38,8 @@ class _SocketLock:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._owner = 0  # the thread that is in a ``with`` block
+        # This is the id of the thread that holds the lock through a ``with`` block, or 0.
+        self._owner = 0
         self._nesting_depth = 0
         self._waiting_threads: set[int] = set()
         self._contended_until = 0.0
@@ -54,7 +55,8 @@ class _SocketLock:
 
     def __exit__(self, *error: object) -> None:
         if self._owner != threading.get_ident():
-            return  # Ctrl-C came while another thread held the lock
+            # Ctrl-C interrupted ``give_way`` before this thread got the lock back.
+            return
         self._nesting_depth -= 1
         if not self._nesting_depth:
             self._owner = 0
@@ -101,7 +103,7 @@ class _SocketLock:
 
 
 class _IdleSockets:
-    """The drain thread's view of a driver's sockets. It does not keep the driver from being garbage collected."""
+    """Lets the background ``DrainThread`` read a driver's sockets, without holding a reference to the driver."""
 
     def __init__(self, lock: _SocketLock, sockets: dict[str, PatternSocket], more_to_read: dict[str, None]) -> None:
         self._lock = lock
@@ -109,7 +111,7 @@ class _IdleSockets:
         self._more_to_read = more_to_read
 
     def drain(self) -> None:
-        """Move what has arrived to the backlogs, unless a call is in progress."""
+        """Move waiting messages from ZeroMQ's queues to the bounded backlogs, unless the sockets are in use."""
         if self._lock.try_acquire():
             try:
                 for name, socket in list(self._sockets.items()):
@@ -154,13 +156,15 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._names: dict[Socket, str] = {}
         self._socket_lock = _SocketLock()
         self.lock = threading.Lock()  # Serializes threads that wait for the same item.
-        self._pending_tickets: dict[int, None] = {}  # the tickets of calls in progress
-        self._more_to_read: dict[str, None] = {}  # sockets that may have further messages
+        # These are the ids of the ``ask`` calls in progress.
+        self._pending_tickets: dict[int, None] = {}
+        # These sockets may have more messages waiting, and are read before the next poll.
+        self._more_to_read: dict[str, None] = {}
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
         self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read)
 
     def forget_after_fork(self) -> None:
-        """Other threads do not exist in the child, so their calls are abandoned."""
+        """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
         super().forget_after_fork()
         self._abandoned_tickets += self._pending_tickets
         if self._socket_lock.is_held_by_another_thread:
@@ -182,7 +186,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return self._socket_lock
 
     def fileno(self) -> int:
-        """A descriptor that is readable while ``next`` or ``run`` has work to do."""
+        """Return a file descriptor that is readable while ``next`` or ``run`` has work to do."""
         with self.turn():
             if self._wakeup is None:
                 self._wakeup = WakeupDescriptor()
@@ -210,7 +214,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call a method of the machine with the time and these arguments, and carry out its effects."""
+        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
         lock = self._socket_lock
         if not lock.try_acquire():
             lock.acquire()
@@ -227,7 +231,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         *arguments: P.args,
         **keywords: P.kwargs,
     ) -> Item:
-        """Call ``begin`` with the time, a ticket and these arguments, and wait for the ticket's result.
+        """Start an operation with ``begin(now, ticket, ...)``, and wait for its result. The ticket is a new call id.
 
         If the wait is interrupted, the machine's ``cancel`` is called.
         """
@@ -250,7 +254,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return _item_of(self._outcomes.pop(ticket))
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
-        """The next item that arrives; None after ``timeout_s``, or once ``stop`` was called.
+        """Wait for the next item that the machine delivers. Returns None after ``timeout_s``, or after ``stop``.
 
         ``take`` is called with the item while no other thread uses the machine.
         """
@@ -304,7 +308,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return item
 
     def discard_arrived(self) -> None:
-        """Drop the items that nobody has taken."""
+        """Drop the delivered items that ``next`` has not returned yet."""
         self._arrived.clear()
 
     def run(self, for_s: float | None = None) -> None:
@@ -330,7 +334,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._process_all()
 
     def receive_all(self) -> None:
-        """Receive all that has arrived, without waiting."""
+        """Pass all waiting messages to the machine, without blocking."""
         with self.turn():
             super().receive_all()
 
@@ -419,7 +423,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _check_open(self) -> None:
         if self._sockets:
             return
-        with self._socket_lock:  # another thread may be reopening a socket
+        # Check again under the lock, because another thread may be reopening a socket.
+        with self._socket_lock:
             if self._can_reopen:
                 self._open()
             elif not self._sockets:

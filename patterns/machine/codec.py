@@ -22,7 +22,8 @@ logger = logging.getLogger("zmesh.patterns")
 
 Body = Any  # The user sees a message as a list of frames or, with a codec, as one value.
 
-LOG_AGAIN_S: Final = 60.0  # a publisher with another codec must not fill the log
+# Decoding errors are logged at most this often, so that a publisher with the wrong codec cannot flood the log.
+LOG_AGAIN_S: Final = 60.0
 # Arrays of these kinds are fully described by their dtype's name, their shape and their bytes.
 PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
@@ -49,7 +50,7 @@ class FrameCodec:
         self._log_at = -math.inf
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
-        """The frames for the arguments of a call. Raises ``UsageError`` if they cannot be sent.
+        """Convert a call's arguments to frames. Raises ``UsageError`` if they cannot be sent.
 
         With ``copy``, the caller may change the buffers afterwards.
         """
@@ -62,7 +63,7 @@ class FrameCodec:
         return arguments
 
     def encode_body(self, body: Body) -> Frames:
-        """The frames for a handler's reply or a pipeline's task. Raises ``UsageError`` if it cannot be sent."""
+        """Convert a handler's reply or a pipeline's task to frames. Raises ``UsageError`` if it cannot be sent."""
         if type(body) is list:
             return self.encode(body)
         if type(body) is bytes or is_buffer(body):
@@ -79,7 +80,10 @@ class FrameCodec:
         return frames
 
     def decode_published(self, topic: bytes, frames: Frames) -> list[Any]:
-        """A list with the message's value. If the message is invalid, that is logged and the list is empty."""
+        """Decode a published message, and return ``[value]``.
+
+        For an invalid message, log a warning and return ``[]``.
+        """
         try:
             return [self.decode(frames)]
         except PeerError as error:
@@ -174,7 +178,7 @@ _SAME_CODEC: Final = "give both sides the same codec"
 
 
 def _array_of(header: bytes, data: bytes) -> Any:
-    """A read-only view of ``data``. Raises ``PeerError``."""
+    """Return a read-only numpy array that shares the memory of ``data``. Raises ``PeerError`` if it is invalid."""
     try:
         described = json.loads(header)
         numpy = importlib.import_module("numpy")  # numpy is an optional dependency.
@@ -190,7 +194,7 @@ def _array_of(header: bytes, data: bytes) -> Any:
 
 
 def codec_of(given: object, max_frame_bytes: int) -> FrameCodec:
-    """The codec for a user's ``codec=``. Raises ``ConfigurationError``."""
+    """Create the codec that a ``codec=`` argument selects. Raises ``ConfigurationError`` if it is invalid."""
     if given is None:
         return FrameCodec(max_frame_bytes)
     if isinstance(given, Json):

@@ -43,7 +43,8 @@ UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000
 MAX_RECEIVE_ALL_S: Final = 1.0  # This is long enough to read a full backlog of small messages.
 LOG_AGAIN_S: Final = 60.0  # Warnings are rate-limited, so that a peer cannot flood the log.
-RECENT_S: Final = 60.0  # an older event is unlikely to be the cause of a timeout
+# A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
+RECENT_S: Final = 60.0
 # The driver checks this often for messages in transit and for connection faults.
 SAMPLE_INTERVAL_S: Final = 0.2
 # An expired deadline triggers an extra check, unless the previous check is more recent than this.
@@ -117,7 +118,7 @@ class Driver(ABC, Generic[Item]):
         return {name: each.socket for name, each in self._sockets.items()}
 
     def endpoint(self, name: str) -> str:
-        """Where a bound socket listens, with the port that was chosen for ``tcp://...:*``."""
+        """Return a bound socket's address, including the port that was chosen for ``tcp://...:*``."""
         self._check_open()
         if name not in self._configs:
             raise UsageError(f"unknown socket {name!r}: the sockets are {', '.join(map(repr, self._configs))}")
@@ -128,7 +129,7 @@ class Driver(ABC, Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call a method of the machine with the time and these arguments, and carry out its effects."""
+        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
         self._check_open()
         self.perform(step(self._now(), *arguments, **keywords))
 
@@ -155,7 +156,7 @@ class Driver(ABC, Generic[Item]):
             effects = more
 
     def receive_all(self) -> None:
-        """Receive all that has arrived, without waiting. In a flood, it returns after ``MAX_RECEIVE_ALL_S``."""
+        """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
         until = self._now() + MAX_RECEIVE_ALL_S
         for name in list(self._sockets):
             while self._read_all(name) and self._now() < until:
@@ -174,7 +175,7 @@ class Driver(ABC, Generic[Item]):
             raise
 
     def forget_after_fork(self) -> None:
-        """In a child process: the sockets and the context belong to the parent, so leave them alone."""
+        """Discard the sockets and the context in a forked child, without closing them: the parent still uses them."""
         self._finalizer.detach()
         _inherited.append((self._context, self._all_sockets))
         self._context = None
@@ -211,7 +212,8 @@ class Driver(ABC, Generic[Item]):
         self._context = self._given_context or zmq.Context()
         own_context = self._context if self._given_context is None else None
         self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self._socket_closer(), own_context)
-        self._finalizer.atexit = False  # at exit the operating system closes the sockets
+        # No cleanup is needed at exit, when the operating system closes the sockets.
+        self._finalizer.atexit = False
         _open_drivers.add(self)
         try:
             for name in self._configs:

@@ -11,11 +11,12 @@ import zmq
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.patterns.machine.protocol import Frames
 
-# A message with a longer frame is dropped, with a line in the log. An uncompressed 1080p picture has 6 MB.
+# A message with a larger frame is logged and dropped. For comparison, an uncompressed 1080p image takes 6 MB.
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
-MAX_COPIED_BYTES: Final = 64 * 1024  # up to this size, copying a frame is faster than sharing its memory with ZeroMQ
+# Up to this size, copying a frame is faster than sharing its memory with ZeroMQ.
+MAX_COPIED_BYTES: Final = 64 * 1024
 
-# Plain integers: pyzmq's enumerations cost 4,000 ns in an expression such as ``events & POLLIN``.
+# These flags are plain integers, because an expression such as ``events & POLLIN`` takes 4,000 ns with pyzmq's enums.
 EVENTS: Final = int(zmq.EVENTS)
 POLLIN: Final = int(zmq.POLLIN)
 NOBLOCK: Final = int(zmq.NOBLOCK)
@@ -42,7 +43,7 @@ def is_buffer(given: Any) -> bool:
 
 
 def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
-    """The bytes of any buffer, in C order. Raises ``UsageError``: the peer would drop a frame that is too long.
+    """Convert any buffer to a frame, in C order. Raises ``UsageError`` if it is invalid or exceeds ``limit_bytes``.
 
     For a large array or memoryview the result is a flat memoryview of the same memory, which machines pass on like
     bytes. With ``copy``, that applies only to read-only memory. Other buffers are always copied: a view would keep

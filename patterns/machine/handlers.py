@@ -47,7 +47,7 @@ def accepts_errors(address: Frames) -> bool:
 
 
 def error_in(body: Frames) -> HandlerFailed | None:
-    """The error that a reply reports; None if the reply is a result."""
+    """Return the exception that an error reply describes, or None for a normal reply."""
     if not body or body[0] != ERROR_MARKER or len(body) != len(ErrorReply._fields):
         return None
     error_type, error_text = (str(frame[:MAX_ERROR_BYTES], "utf-8", "replace") for frame in body[1:])
@@ -133,6 +133,6 @@ class RequestHandler:
     def _reply_with(self, error: BaseException) -> ErrorReply:
         try:
             text = str(error)
-        except Exception:  # noqa: BLE001  # a broken ``__str__``
+        except Exception:  # noqa: BLE001  # The exception's own ``__str__`` may raise.
             text = ""
         return ErrorReply.of(type(error).__name__, text, self._codec.limit_bytes)

@@ -1,4 +1,4 @@
-"""The base classes of the objects that users hold."""
+"""The base classes of the patterns' public clients, servers and proxies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Handle(ABC, Generic[Item]):
 
     @abstractmethod
     def _drive(self, machine: PatternMachine[Item], configs: SocketConfigs, context: Context | None) -> None:
-        """Give the machine a driver. Constructors call this last."""
+        """Create the blocking or asyncio driver that runs the state machine. Constructors call this last."""
 
 
 class BlockingHandle(Handle[Item]):

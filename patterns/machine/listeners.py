@@ -54,7 +54,8 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
 
 
 def _identity(status: os.stat_result) -> tuple[int, int, int]:
-    return status.st_dev, status.st_ino, status.st_mtime_ns  # file systems reuse the numbers of inodes
+    # The modification time is included because file systems reuse inode numbers.
+    return status.st_dev, status.st_ino, status.st_mtime_ns
 
 
 @contextlib.contextmanager
@@ -134,14 +135,16 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
         listeners = list(_authenticating.items())
     open_here = [bound for listener, bound in listeners if listener.context is context and not listener.closed]
     endpoints = [endpoint for bound in open_here for endpoint in bound]
-    if not endpoints or not hasattr(socket, "AF_UNIX"):  # Windows cannot list a process's sockets
+    if not endpoints or not hasattr(socket, "AF_UNIX"):
+        # Either no socket is listening, or this is Windows, which cannot list a process's sockets.
         return
     hosts = {_host(address) for address in addresses}
     for descriptor in open_descriptors():
         with contextlib.suppress(OSError), _duplicate(descriptor) as connection:
             if connection.family not in (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX):
                 continue
-            peer = connection.getpeername()  # raises for the listener itself
+            # For a listening socket, this raises ``OSError``, which skips the socket.
+            peer = connection.getpeername()
             if not any(_is_accepted_at(endpoint, connection.getsockname()) for endpoint in endpoints):
                 continue
             if connection.family == socket.AF_UNIX or _host(peer[0]) in hosts:

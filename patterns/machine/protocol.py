@@ -10,14 +10,16 @@ from msgspec import Struct
 
 from zmesh.errors import InternalError, NetworkError, check
 
-Frames = Sequence[bytes]  # a ZeroMQ message; on a ROUTER the first frame is the peer's routing id
+# A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
+Frames = Sequence[bytes]
 
-Item = TypeVar("Item")  # what a machine delivers to its user
+# The type of the values that a machine delivers to its user, such as replies or requests.
+Item = TypeVar("Item")
 
 
 # Every message creates a SendMessage or a DeliverItem, and a Struct is much cheaper to create than a NamedTuple.
 class SendMessage(Struct, frozen=True):
-    """Send this message on the socket with this name."""
+    """An effect that tells the driver to send ``frames`` on the socket named ``socket``."""
 
     socket: str
     frames: Frames
@@ -36,14 +38,17 @@ class ReopenSocket(NamedTuple):
 
 
 class DeliverItem(Struct, Generic[Item], frozen=True):
-    """Return ``item`` from the call with this ticket. With ticket 0, queue the item for the driver's ``next``."""
+    """An effect that returns ``item`` from the waiting call whose id is ``ticket``.
+
+    With ticket 0, the item is queued for the driver's ``next`` method instead.
+    """
 
     item: Item
     ticket: int = 0
 
 
 class ReportError(NamedTuple):
-    """Raise ``error`` in the call with this ticket. With ticket 0, raise it from the driver's ``next``."""
+    """An effect that raises ``error`` in the waiting call whose id is ``ticket``, or in the driver's ``next`` for 0."""
 
     error: NetworkError
     ticket: int = 0
@@ -58,7 +63,8 @@ class Progress(NamedTuple):
     socket: str
     received_bytes: int
     sent_bytes: int
-    peer: bytes = b""  # on a ROUTER, the routing id
+    # On a ROUTER socket, this is the peer's routing id.
+    peer: bytes = b""
 
 
 # Each socket of a blocking driver buffers at most this much between two calls.
@@ -94,7 +100,7 @@ class PatternMachine(Generic[Item]):
         return None
 
     def has_unread(self) -> bool:
-        """Whether the machine holds more for the user than the items that it has delivered."""
+        """Whether the machine itself buffers data that the user has not read, such as a Clone client's changed keys."""
         return False
 
     def backlog_bytes(self, socket: str) -> float:
@@ -102,11 +108,11 @@ class PatternMachine(Generic[Item]):
         return BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
-        """Messages beyond ``backlog_bytes`` were dropped, between the last one received and the next."""
+        """Handle a gap before the next message: the driver has dropped messages that exceeded ``backlog_bytes``."""
         return ()
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
-        """A message was dropped: the ROUTER's peer has gone, or the queue to it is full."""
+        """Handle a message that could not be sent, because the peer has disconnected or its send queue is full."""
         return ()
 
     def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
@@ -122,7 +128,7 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def next_deadline(self) -> float | None:
-        """When to call ``handle_timeout``."""
+        """Return the time at which the driver must call ``handle_timeout``, or None if no timer is pending."""
         return None
 
 
@@ -143,14 +149,14 @@ class StateTable(Generic[State, Event]):
         check(len(self._next) == len(self.rows), "the state table has two transitions for the same state and event")
 
     def after(self, state: State, event: Event) -> State:
-        """The next state."""
+        """Return the state that follows ``state`` on ``event``. Raises ``InternalError`` if no row matches."""
         following = self._next.get((state, event))
         if following is None:
             raise InternalError(f"unexpected event {event} in state {state} (this is a bug in zmesh, please report it)")
         return following
 
     def diagram(self) -> str:
-        """The table as a Mermaid state diagram."""
+        """Render the table as a Mermaid state diagram."""
 
         def name(state: enum.Enum) -> str:
             return str(state.value).replace(" ", "_")

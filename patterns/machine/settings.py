@@ -38,7 +38,7 @@ def check_times(**given: float) -> None:
 
 
 def check_counts(**given: int) -> None:
-    """Raise ``ConfigurationError`` unless each is a whole number above 0."""
+    """Raise ``ConfigurationError`` unless each argument is a positive integer."""
     for name, value in given.items():
         if not _is_above_zero(value, int):
             raise ConfigurationError(f"{name}={value!r} must be a whole number above 0")

@@ -29,7 +29,8 @@ Context = zmq.Context[Socket]
 CUT_OFF_FACTOR: Final = 64
 MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 
-Options = Mapping[int, int | bytes]  # ZeroMQ's socket options
+# This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to their values.
+Options = Mapping[int, int | bytes]
 
 # There are no ZMTP heartbeats here: with a bounded receive queue a peer can abort the process with them (libzmq #3937).
 # For the same reason receive queues are unbounded. connections/backlog.py bounds them instead.
@@ -37,7 +38,8 @@ _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
     zmq.RECONNECT_IVL: 100,
-    zmq.RECONNECT_IVL_MAX: 3000,  # ms; ZeroMQ's default is to try every 100 ms for ever
+    # Back off exponentially up to 3 s. By default, ZeroMQ would retry every 100 ms forever.
+    zmq.RECONNECT_IVL_MAX: 3000,
     zmq.CONNECT_TIMEOUT: 3000,
     zmq.HANDSHAKE_IVL: 3000,
     zmq.BACKLOG: 1024,
@@ -66,7 +68,8 @@ class SocketConfig:
     linger_ms: int = 1000  # Closing waits this long for unsent messages.
     max_frame_bytes: int = MAX_FRAME_BYTES
     accepts_errors: bool = False  # If true, the routing id tells servers to send error replies.
-    gives_views: bool = False  # whether a large last frame is received without a copy, as a memoryview
+    # If true, a large last frame is received as a memoryview, without a copy.
+    gives_views: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -90,7 +93,8 @@ class SocketConfig:
         cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
         if self.kind == zmq.ROUTER:
-            options[zmq.ROUTER_MANDATORY] = 1  # report messages to peers that have gone, instead of dropping them
+            # Make a send to a disconnected peer fail, instead of silently dropping the message.
+            options[zmq.ROUTER_MANDATORY] = 1
         if self.kind in (zmq.SUB, zmq.XSUB):
             options[zmq.SNDHWM] = 0  # On a new connection, libzmq drops subscriptions beyond this limit.
             # With backoff, a waiting subscriber would miss the first seconds of a publisher that starts later.
@@ -136,7 +140,8 @@ def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
             name = zmq.SocketOption(option).name
         except ValueError:
             name = str(option)
-        shown = f"{len(value)} bytes" if isinstance(value, bytes) else repr(value)  # it may be a secret key
+        # Show only the length of a bytes value, because it may be a secret key.
+        shown = f"{len(value)} bytes" if isinstance(value, bytes) else repr(value)
         raise ConfigurationError(f"ZeroMQ does not accept {shown} for its option {name}: {error}") from None
 
 
@@ -181,7 +186,8 @@ def _attach(attach: object, endpoint: str) -> None:
     try:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
     except zmq.ZMQError as error:
-        if error.errno == zmq.EADDRINUSE:  # on Windows, the numbers of ``errno`` are not those of libzmq
+        if error.errno == zmq.EADDRINUSE:
+            # The constant comes from ``zmq``, because the ``errno`` module's value differs on Windows.
             raise _in_use(endpoint) from None
         reason = f"{zmq.strerror(error.errno or 0)}. Use an endpoint such as 'tcp://127.0.0.1:5555'"
         raise ConfigurationError(f"cannot use the endpoint {endpoint!r}: {reason}") from None

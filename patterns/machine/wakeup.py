@@ -13,7 +13,8 @@ import zmq
 
 from zmesh.patterns.machine.frames import POLLIN
 
-MAX_POLL_S: Final = 3600.0  # ZeroMQ's timeout must fit into a C integer
+# The poll timeout is capped, because it must fit into a C integer.
+MAX_POLL_S: Final = 3600.0
 _NOTHING: Final = ((), math.inf)
 
 

@@ -28,7 +28,7 @@ FRAME_OVERHEAD_BYTES: Final = 64  # This is Python's memory overhead per frame.
 
 
 def held_bytes(message: Sequence[bytes]) -> int:
-    """The memory that a waiting message takes."""
+    """Estimate the memory that a buffered message uses."""
     return sum(map(len, message)) + FRAME_OVERHEAD_BYTES * len(message)
 
 
@@ -54,7 +54,7 @@ class Backlog:
         return bool(self._entries)
 
     def fill(self, receive: Callable[[int], list[bytes]]) -> bool:
-        """Take all that has arrived on a socket. Returns whether the backlog holds anything."""
+        """Move a socket's waiting messages into the backlog. Returns whether the backlog is non-empty."""
         until = time.monotonic() + MAX_DRAIN_S
         while time.monotonic() < until:
             try:
@@ -96,9 +96,11 @@ class DrainThread:
 
     def reset(self) -> None:
         """Forget all functions and the thread. A forked child must call this."""
-        self._lock = threading.RLock()  # the garbage collector may call ``remove`` at any point
+        # The lock is reentrant, because the garbage collector may call ``remove`` at any point.
+        self._lock = threading.RLock()
         self._drains: dict[Callable[[], None], None] = {}
-        self._running: tuple[threading.Thread, threading.Event] | None = None  # the event stops the thread
+        # This holds the running thread, and the event that stops it.
+        self._running: tuple[threading.Thread, threading.Event] | None = None
 
     def add(self, drain: Callable[[], None]) -> None:
         with self._lock:
@@ -138,11 +140,13 @@ class DrainThread:
 
     def _drain_all(self) -> None:
         for drain in self._drains.copy():
-            with suppress(zmq.ZMQError):  # the user has terminated the context: the next call reports that
+            # Draining fails if the user has terminated the context. The user's next call reports that error.
+            with suppress(zmq.ZMQError):
                 drain()
 
 
 drain_thread: Final = DrainThread()
-atexit.register(drain_thread.stop)  # the interpreter must not destroy a socket that the thread is reading
+# Stop the thread at exit, before the interpreter destroys the sockets that the thread reads.
+atexit.register(drain_thread.stop)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=drain_thread.reset)

@@ -63,11 +63,12 @@ EVENTS: Final = int(
     | zmq.Event.HANDSHAKE_FAILED_PROTOCOL
     | zmq.Event.HANDSHAKE_FAILED_AUTH
 )
-_EVENT: Final = struct.Struct("=HI")  # the first frame of an event: its kind and its value
+# The first frame of a monitor event holds the event's type and its value.
+_EVENT: Final = struct.Struct("=HI")
 
 
 def handshake_fault(event: int, value: int, *, has_server_key: bool) -> ConnectionFault:
-    """The meaning of the event that has ended a handshake."""
+    """Return the likely cause of a failed handshake, given the monitor event that ended it."""
     if event == zmq.Event.HANDSHAKE_FAILED_AUTH:
         return ConnectionFault.REJECTED
     if event == zmq.Event.HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
@@ -94,7 +95,8 @@ class EndpointStatus:
         self.endpoint = endpoint
         self.fault: ConnectionFault | None = None
         self.meter: TrafficMeter | None = None  # The meter exists only while the connection is established.
-        self.is_verified = False  # whether a valid message has arrived on this connection
+        # This records whether a valid message has arrived on this connection.
+        self.is_verified = False
         self._owner = owner
         self._has_server_key = has_server_key
         self._phase = _Phase.CONNECTING
@@ -164,7 +166,7 @@ _monitors: weakref.WeakKeyDictionary[Context, weakref.WeakSet[SocketMonitor]] = 
 
 
 class SocketMonitor:
-    """The events of one socket. Create it before the socket connects, and close it before the socket."""
+    """Reads one socket's connection events. Create it before the socket connects, and close it before the socket."""
 
     def __init__(self, watched: Socket, reader: Socket) -> None:
         self._watched = watched
@@ -185,7 +187,8 @@ class SocketMonitor:
         monitor = cls(watched, reader)
         address = f"inproc://zmesh-monitor-{next(_numbers)}"
         try:
-            reader.set(zmq.RCVHWM, 0)  # a full queue would block ZeroMQ's I/O thread
+            # The queue is unbounded, because a full queue would block ZeroMQ's I/O thread.
+            reader.set(zmq.RCVHWM, 0)
             watched.monitor(address, EVENTS)
             reader.connect(address)
         except zmq.ZMQError:
@@ -195,7 +198,7 @@ class SocketMonitor:
         return monitor
 
     def events(self) -> Iterator[tuple[str, int, int]]:
-        """The endpoint, the kind and the value of each event since the last call."""
+        """Yield the endpoint, the kind and the value of each event since the last call."""
         while int(self._reader.get(zmq.EVENTS)) & int(zmq.POLLIN):
             frames = self._reader.recv_multipart()
             if len(frames) == 2:  # Ctrl-C may have interrupted the previous call between an event's two frames.
@@ -204,14 +207,15 @@ class SocketMonitor:
 
     def close(self) -> None:
         """Stop monitoring before closing the reader, or the next event would block ZeroMQ's I/O thread."""
-        with suppress(zmq.ZMQError):  # the context was terminated
+        # This call fails if the context has been terminated.
+        with suppress(zmq.ZMQError):
             self._watched.monitor(None, 0)
         self._reader.close(0)
         _monitors.get(self._reader.context, weakref.WeakSet()).discard(self)
 
 
 def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatus | None:
-    """The endpoint that an event is about. Events may name the address that a host name was resolved to."""
+    """Find the status of the endpoint that a monitor event refers to, possibly by its resolved IP address."""
     if len(statuses) == 1:
         return statuses[0]
     matches = [status for status in statuses if status.endpoint == address.replace("[::ffff:", "").replace("]:", ":")]

@@ -18,7 +18,7 @@ from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
 
 
 class PatternSocket:
-    """A ZeroMQ socket with its monitor, its traffic meters and its backlog. The faults of its peers outlast a reopen.
+    """A ZeroMQ socket with its monitor, traffic meters and backlog. Connection errors are kept across a reopen.
 
     ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message.
     """
@@ -45,7 +45,7 @@ class PatternSocket:
 
     @property
     def is_sampled(self) -> bool:
-        """Whether ``sample`` has anything to do."""
+        """Whether the driver must call ``sample`` periodically, to check this socket's connections."""
         return self._monitor is not None or self._peer_meters is not None
 
     def open(self, context: Context) -> None:
@@ -67,7 +67,8 @@ class PatternSocket:
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
 
     def close(self, linger_ms: int | None) -> None:
-        with suppress(zmq.ZMQError):  # the context was terminated
+        # Reading fails if the context has been terminated.
+        with suppress(zmq.ZMQError):
             self.read_events()
         for status in self._statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
@@ -89,7 +90,7 @@ class PatternSocket:
             self.wants_next_message = True
 
     def is_connected(self) -> bool:
-        """Whether a connection that this socket has made is established."""
+        """Whether at least one outgoing connection has completed its handshake and is still open."""
         self.read_events()
         return any(status.meter is not None for status in self._statuses)
 
@@ -122,7 +123,7 @@ class PatternSocket:
     # -- messages in transit -------------------------------------------------------------------------------------------
 
     def sample(self) -> list[Progress]:
-        """The messages that were in transit since the last call."""
+        """Return how many bytes of large, incomplete messages have been transferred since the last call."""
         if self._peer_meters is not None:
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
         self.read_events()

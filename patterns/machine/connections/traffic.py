@@ -58,11 +58,13 @@ class TrafficMeter:
 
 
 class PeerMeters:
-    """Measures the connections of a ROUTER's peers. Each message tells on which descriptor it has arrived."""
+    """Measures the traffic of each peer of a ROUTER, whose file descriptor is found in its messages' metadata."""
 
     def __init__(self) -> None:
-        self._seen: dict[bytes, int] = {}  # descriptors by routing id, since the last sample
-        self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}  # by descriptor
+        # This maps the routing id of each peer that has sent a message since the last sample to its file descriptor.
+        self._seen: dict[bytes, int] = {}
+        # This maps each file descriptor to its peer's routing id and its meter.
+        self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}
 
     def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
         """Return a receive function that records each peer's descriptor. ``rest`` reads the frames after the id."""
