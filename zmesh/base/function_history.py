@@ -62,11 +62,12 @@ class FunctionHistory(Struct, frozen=True, kw_only=True):
 
 
 class MinuteRecord(Struct, array_like=True):
-    """One minute of one series on one node. It is part of the wire format (docs/spec/03, section 11)."""
+    """One node's statistics for one function and minute. This is part of the wire format (docs/spec/03, section 11)."""
 
     function: Annotated[str, Meta(max_length=500)]
     kind: WorkKind
-    minute: _Count  # minutes since the epoch, on the node's clock
+    # This counts the minutes since the epoch, on the node's clock.
+    minute: _Count
     durations: dict[_Bucket, _Count]
     errors: _Count = 0
     queue_peak: _Count = 0
@@ -89,7 +90,8 @@ class SeriesRecorder:
         self._owner = owner
         self.clock = owner.clock
         self.records: deque[MinuteRecord] = deque(maxlen=KEPT_MINUTES)
-        self._durations: dict[int, int] = {}  # the histogram of the newest record
+        # This is the histogram of the newest record.
+        self._durations: dict[int, int] = {}
         self._refresh_at = -inf
         self._queued = 0
         self._sampled_queues: dict[object, Callable[[], int]] = {}  # The keys are the queues' owners.
@@ -129,7 +131,7 @@ class SeriesRecorder:
         return self._queued + sum(length() for length in self._sampled_queues.values())
 
     def mark_read(self) -> None:
-        """Give the next change a new revision."""
+        """Record that the statistics have been read, so that the next change gets a new revision number."""
         self._refresh_at = -inf
 
     def sample_queue(self) -> None:
@@ -153,7 +155,7 @@ class SeriesRecorder:
 
 
 class HistoryRecorder:
-    """The series of one node. A reader remembers the last revision that it has seen, and asks for later changes."""
+    """Holds the statistics of all functions on one node. Readers ask for the changes since their last revision."""
 
     def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
         self.clock = clock
@@ -180,7 +182,7 @@ class HistoryRecorder:
         return next(self._revisions)
 
     def changes(self, after: int) -> list[MinuteRecord]:
-        """The records with a later revision, in order. Encode or copy them at once, and then call ``mark_read``."""
+        """Return the records changed since revision ``after``. Copy or encode them at once, then call ``mark_read``."""
         changed = [record for series in self._series.values() for record in series.records if record.revision > after]
         return sorted(changed, key=lambda record: record.revision)
 
@@ -208,7 +210,7 @@ class _MinuteTotal:
 
 
 class HistoryTotals:
-    """The sums of all nodes' records. Their size does not depend on the number of nodes."""
+    """Adds up the per-minute statistics of all nodes. Its memory use does not depend on the number of nodes."""
 
     def __init__(self) -> None:
         self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # The inner keys are minutes.
@@ -224,7 +226,8 @@ class HistoryTotals:
         total = minutes.setdefault(minute, _MinuteTotal())
         total.durations.update(Counter(record.durations) - Counter(previous.durations))
         total.errors += max(0, record.errors - previous.errors)
-        if record.kind == "jobs":  # all workers see the same queue
+        if record.kind == "jobs":
+            # All workers report the same job queue, so take the maximum instead of the sum.
             total.queue_peak = max(total.queue_peak, record.queue_peak)
             total.queue_last = record.queue_last
         else:

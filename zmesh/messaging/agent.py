@@ -99,12 +99,14 @@ _COMMAND: Final = MessageType.COMMAND
 _BYTES: Final = Encoding.BYTES
 # A timeout of any other type is validated by ``check_seconds``.
 _TIMEOUT_TYPES: Final = (float, int)
-# Each agent of the node adds this much to the minimum interval between two announcements.
+# A node announces its whole agent list to the mesh, so the minimum interval for that grows by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
-# An unannounced sender is remembered for this long. Its record arrives within 1 s, or 3 s in a large mesh.
+# When an agent sends a message before the registry lists it, its node is remembered for this long, so that it can be
+# answered. The registry learns of the agent within 1 s, or 3 s in a large mesh.
 NEWCOMER_S: Final = 5.0
-SYSTEM_AGENT: Final = 0  # the sender of messages from the network itself
+# This agent id is the sender of messages that the network itself sends.
+SYSTEM_AGENT: Final = 0
 
 
 @exported_from("zmesh")
@@ -137,7 +139,7 @@ class Agent:
         self._metadata = Metadata(metadata, self._change)
         self._weight = weight
         self.queues: dict[str, str] = {}
-        """Internal. The name of the agent's queue group in each group."""
+        """Internal. Maps each topic that the agent has joined with ``queue=`` to that queue group's name."""
         self._manager = messenger
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
@@ -481,7 +483,7 @@ class Agent:
         await self._manager.recipients.announce_membership(self, group, queue, is_present=True)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
-        """Call ``callback(missed)`` when this agent has missed messages of a group, or broadcasts, for good.
+        """Call ``callback(missed)`` when group messages or broadcasts for this agent are permanently lost.
 
         This happens if the agent or its node did not keep up for seconds while the publisher continued, or while a
         policy forbade the group. The callback, a plain function, is called once for each gap, before the messages after
@@ -510,7 +512,7 @@ class Agent:
 
     @property
     def metadata(self) -> dict[str, str]:
-        """Facts that the agent publishes about itself. Each change is announced to the mesh."""
+        """String key-value pairs that describe the agent in the registry. Each change is announced to the mesh."""
         return self._metadata
 
     @metadata.setter
@@ -559,13 +561,13 @@ class Agent:
         return message
 
     async def close(self) -> None:
-        """Take the agent off the mesh. Messages in its mailbox are dropped and counted. A second call does nothing."""
+        """Unregister the agent. Messages in its mailbox are dropped and counted. A second call does nothing."""
         self._thread.check()
         if not self._mailbox.closed:
             await self._manager.unregister(self.agent_id)
 
     def plain_route(self, to: int) -> Route | None:
-        """Internal. The cached route of messages without a trace to agent ``to``; None if there is none."""
+        """Internal. Return the cached route for untraced messages to agent ``to``, or None if there is none."""
         route = self._by_agent.get(to)
         return route if route is not None and route.outbox.closed is None else None
 
@@ -630,7 +632,7 @@ Sending = Callable[Concatenate["AgentManager", Agent, int | Capability, bytes, G
 
 
 def _in_span(send: Sending[Given]) -> Sending[Given]:
-    """Give each message that this method of ``AgentManager`` sends a span of its own, if the program traces."""
+    """Decorate a send method of ``AgentManager``, so that each message gets a tracing span if spans are enabled."""
 
     def sent(
         self: AgentManager,
@@ -699,12 +701,13 @@ class AgentManager:
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
         durable.locator = self.recipients
-        self._records: dict[int, AgentRecord] = {}  # by agent id
-        # An agent's first message can arrive before its record. This maps such agents to their node and an expiry time.
+        self._records: dict[int, AgentRecord] = {}
+        # An agent's first message can arrive before the registry lists the agent. This maps each such agent to its node
+        # and an expiry time.
         self._newcomers: dict[int, tuple[str, float]] = {}
         self._announcing: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
-        # This timer runs while agents may have session keys.
+        # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry: asyncio.TimerHandle | None = None
         self.routing: dict[Agent, None] = {}  # These agents have cached routes.
         # ``send_message`` has its own route cache, because it belongs to no agent.
@@ -733,7 +736,7 @@ class AgentManager:
         payload_views: bool = False,
         concurrency: int | None = None,
     ) -> Agent:
-        """Make an agent of this node. Raises ``AgentExists``, ``UsageError``."""
+        """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
         is_lasting = agent_id is not None
         if agent_id is None:
             agent_id = self._free_id()
@@ -757,7 +760,10 @@ class AgentManager:
         return agent
 
     def begin_startup(self, agent_id: int) -> None:
-        """Until ``end_startup``, the agent that is registered next with this id can send, but is given no work."""
+        """Mark an agent id as starting, before it is registered.
+
+        It can send, but gets no work until ``end_startup``.
+        """
         self.health.begin_startup(agent_id)
 
     def end_startup(self, agent_id: int) -> None:
@@ -767,7 +773,7 @@ class AgentManager:
             self.durable.serve(agent_id, is_present=True)
 
     async def unregister(self, agent_id: int) -> None:
-        """Take an agent off the mesh. Raises ``UnknownAgent``."""
+        """Close an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""
         check_agent_id(agent_id)
         agent = self._agents.pop(agent_id, None)
         if agent is None:
@@ -799,7 +805,7 @@ class AgentManager:
             raise UnknownAgent(f"{agent!r} is closed: register it again")
 
     async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
-        """While this node starts, wait until its peers have reported their agents, or the agent is known.
+        """Wait until destination ``to`` is known, or until this newly started node has received all agent lists.
 
         Returns the seconds that it waited. Raises like ``check_open`` if ``agent`` was closed meanwhile.
         """
@@ -846,7 +852,7 @@ class AgentManager:
         return self.router.routes(capability)
 
     def _free_id(self) -> int:
-        """A random id of 12 digits, so that neither another node nor a person is likely to choose the same."""
+        """Return an unused random agent id. With 12 digits, it is unlikely to collide with an id chosen elsewhere."""
         while True:
             agent_id = self._rng.randrange(10**11, 10**12)
             if self._registry.home_of(agent_id) is None:
@@ -911,7 +917,7 @@ class AgentManager:
         self._mailboxes.policy_changed()
 
     def _on_mailbox_full(self, agent_id: int) -> None:
-        """Take messages for a full mailbox off the hot path, which cannot wait."""
+        """Drop the cached routes to an agent whose mailbox is full, so that senders take the slow path and wait."""
         for agent in self.routing:
             agent.forget_route(agent_id)
 
@@ -1086,7 +1092,7 @@ class AgentManager:
         encoding: Encoding,
         is_durable: bool,
     ) -> Receipt:
-        """Send a message that only the node of its receiver can open."""
+        """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
         self.check_open(agent)
         from_agent = agent.agent_id
         check_options(from_agent, message_type, priority, ttl_ms, encoding)
@@ -1132,7 +1138,7 @@ class AgentManager:
         return Receipt(route.outbox, await self._append(route, data))
 
     def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
-        """A valid key for messages to an agent on that node; None if the node's version has no session keys."""
+        """Return a cached or new encryption key for messages to an agent, or None if its node is too old for that."""
         if not self._registry.table.nodes[node_id].record.supports_session_keys:
             return None
         last = agent._routes.sealed.get(to_agent)
@@ -1271,7 +1277,7 @@ class AgentManager:
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
     def _remember_sender(self, node_id: str, agent_id: int) -> None:
-        """Remember the node of an agent that sent a message here: the receiver may answer before heartbeats name it."""
+        """Remember the node of a sender that the registry does not list yet, so that the receiver can answer it."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
         self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
@@ -1279,7 +1285,7 @@ class AgentManager:
             del self._newcomers[next(iter(self._newcomers))]
 
     def forget_senders(self, node_id: str) -> None:
-        """Forget the senders on a node that is gone."""
+        """Forget the agents of a departed node that were known only from their messages, not from the registry."""
         self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if entry[0] != node_id}
 
     def _check_alive(self, node_id: str) -> None:
@@ -1288,7 +1294,7 @@ class AgentManager:
             self._registry.check_alive(node_id)
 
     def _home_of(self, agent_id: int) -> str | None:
-        """The node that an agent is on, by the node's record, or else by the agent's first message."""
+        """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
         node_id = self._registry.home_of(agent_id)
         if node_id is None and agent_id in self._newcomers:
             node_id, until = self._newcomers[agent_id]

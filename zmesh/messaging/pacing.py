@@ -15,13 +15,17 @@ from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 
 T = TypeVar("T")
 
-TOKEN_S: Final = 0.00025  # A pause of this length earns one flush. A flush takes about a tenth as long.
+# The token bucket gains one token, which allows one immediate flush, per this much idle time between sends. A flush
+# takes about a tenth as long.
+TOKEN_S: Final = 0.00025
 MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
-MAX_BLOCKED_TOKENS: Final = 256  # The limit is higher for a sender that blocks the loop, since no tick flushes for it.
+# The bucket is larger for a sender that blocks the event loop, because the loop cannot flush its messages.
+MAX_BLOCKED_TOKENS: Final = 256
 BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
 BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
 YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
-# Tight loops and handlers yield only after this long. While a handler is suspended, its agent's next message may start.
+# A sender in a tight loop or in a handler yields to the event loop only after this long. Handlers yield rarely because
+# their agent's next message may start while they are suspended.
 LATE_YIELD_AFTER_S: Final = 1.0
 DRAIN_SHARE: Final = 0.1  # A blocking sender waits up to this fraction of its pause for large messages to be sent.
 MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
@@ -55,8 +59,10 @@ class SendPacer:
         self.batching_thread = self._thread.ident if getattr(runtime.loop, "is_simulated", False) else 0
         self._tokens = 0.0
         self._active_at = -inf  # The last send, flush or batching period ended at this time.
-        self._held_since = inf  # The loop has not run since a flush at this time.
-        self._pause_s = 0.0  # This much time passed before the current send.
+        # This is the time of the first flush since the event loop last ran, or infinity if there was none.
+        self._held_since = inf
+        # This is the idle time between the previous send and the current send.
+        self._pause_s = 0.0
         self._connect_by = -inf
         self._timer = ThreadTimer(self._end_batching, "zmesh-pacer")
         runtime.on_close.append(self._timer.close)

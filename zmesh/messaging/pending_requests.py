@@ -62,7 +62,8 @@ EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"  # The gateway raises an exce
 MAILBOX_FULL: Final = "MailboxFull"
 UNKNOWN_AGENT: Final = "UnknownAgent"
 REFUSED: Final = "Refused"
-EXPECTED: Final = "expected:"  # This prefix of an error type blames the request, and not the agent.
+# An error type with this prefix is the caller's fault, and does not count as a failure of the agent.
+EXPECTED: Final = "expected:"
 INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
 # A handler that forwards requests, such as the host of an actor, can pass these errors back to its caller.
 RELAYED_ERRORS: Final = {
@@ -74,7 +75,7 @@ CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
 STALL_S: Final = 0.5  # The event loop counts as stalled if a timer is later than this.
-# While requests are followed, a timer runs at this interval, so that the length of a stall can be measured.
+# While a ``FollowedRequest`` is open, a timer runs at this interval to measure stalls of the event loop.
 STALL_CHECK_S: Final = 0.1
 # A handler's node sends several keepalives per ``idle_timeout_s``, because some of them may be late.
 KEEPALIVES_PER_TIMEOUT: Final = 4
@@ -93,18 +94,21 @@ class OpenRequests:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
         self._loop = loop
-        self.times = DurationCounter()  # request latencies
+        # This is a histogram of request latencies.
+        self.times = DurationCounter()
         self.clock = clock
         self.create_future = loop.create_future
-        self._stall = -inf, 0.0  # the end time and the duration of this process's last stall
+        # These are the end time and the duration of this process's last stall.
+        self._stall = -inf, 0.0
         self._statistics = statistics
-        self._outboxes: dict[Outbox, None] = {}  # the outboxes with a finite ``earliest_deadline``
+        # These outboxes may have requests with a deadline, so ``expire`` checks them.
+        self._outboxes: dict[Outbox, None] = {}
         self._followed: dict[OpenRequest, FollowedRequest] = {}
         # Maps each wait in ``unless_dead`` to its outbox, or to the error with which that outbox has failed.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Wait until there is room for a request. Raises ``RequestTimeout``, ``PeerLost``."""
+        """Await ``waiting``, a request's wait for send capacity. Raises ``RequestTimeout`` or ``PeerLost``."""
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
@@ -112,7 +116,7 @@ class OpenRequests:
             raise no_answer(route.to_agent, timeout_s) from None
 
     async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Wait for the node behind ``outbox``. Raises ``PeerLost`` when it is declared dead, and ``TimeoutError``."""
+        """Await ``waiting``, but raise ``PeerLost`` if the outbox's peer dies first, or ``TimeoutError`` on timeout."""
         scope = asyncio.timeout(timeout_s)
         self._waiting[scope] = outbox
         try:
@@ -127,7 +131,7 @@ class OpenRequests:
             del self._waiting[scope]
 
     def within_deadline(self, timeout_s: float) -> float:
-        """The timeout, or what is left of the current handler's deadline if that is less. Raises ``RequestTimeout``."""
+        """Cap a timeout at the current handler's remaining time. Raises ``RequestTimeout`` if no time remains."""
         deadline = DEADLINE.get()
         if deadline is None:
             return timeout_s
@@ -177,12 +181,13 @@ class OpenRequests:
         requests = outbox.requests
         outbox.requests = {}
         for number, request in requests.items():
-            outbox.append_about(CANCEL, request.route, number)  # a suspended peer need not start the handler
+            # The peer may only be suspended. If it resumes, it should not start the handler.
+            outbox.append_about(CANCEL, request.route, number)
             if not request.future.done():
                 request.future.set_exception(type(error)(*error.args))
 
     def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
-        """Fail the requests below this number, which the peer has received and forgotten."""
+        """Fail the requests with numbers under ``below``, which the peer has received but no longer remembers."""
         for number in [number for number in outbox.requests if number < below]:
             future = outbox.requests.pop(number).future
             if not future.done():
@@ -217,7 +222,7 @@ class OpenRequests:
             del self._outboxes[outbox]
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
-        """Hand a record group of answers to the requesters."""
+        """Resolve the futures of the requests that a batch of REPLY or FAILURE records answers."""
         requests = outbox.requests
         failed = record_group.kind is FAILURE
         if not failed:
@@ -239,7 +244,7 @@ class OpenRequests:
             # One measurement stands for the whole record group, because reading the clock costs as much as an answer.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
-    # -- requests that are followed while they are open ----------------------------------------------------------------
+    # -- requests with progress, keepalives or streams -----------------------------------------------------------------
 
     def until(self, timeout_s: float | None) -> float:
         """Return the deadline for a new request, capped by the deadline of the current handler."""
@@ -248,7 +253,7 @@ class OpenRequests:
         return asked if inherited is None else min(asked, inherited)
 
     def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
-        """Return the error for a followed request that has reached its idle timeout or its deadline."""
+        """Build the ``RequestTimeout`` for a request that has reached its idle timeout or its overall deadline."""
         if self.clock() < followed.until:
             ended_at, stall_s = self._stall
             if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
@@ -262,18 +267,21 @@ class OpenRequests:
         return no_answer(to, followed.timeout_s)
 
     def unfollow(self, request: OpenRequest) -> None:
-        """Stop following a request, which has ended."""
+        """Stop tracking the progress reports and stream items of a request that has ended."""
         self._followed.pop(request, None)
 
     @property
     def followed_count(self) -> int:
-        """How many requests are followed now."""
+        """The number of open requests that expect progress reports, keepalives or stream items."""
         return len(self._followed)
 
     def receive_items(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object
     ) -> int:
-        """Process a record group of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
+        """Pass a batch of progress reports or stream items to their requests. Raises ``ProtocolViolation``.
+
+        Returns 0, because these records retain none of the link's flow control credit.
+        """
         now = self.clock()
         followed = None
         last = -1
@@ -284,7 +292,8 @@ class OpenRequests:
                 last = number
                 followed = None if request is None else self._followed.get(request)
                 if request is not None and followed is not None:
-                    request.deadline = followed.deadline(now)  # the idle timeout restarts
+                    # Restart the idle timeout.
+                    request.deadline = followed.deadline(now)
             if followed is None:
                 if is_item:
                     self._statistics.late_replies += 1
@@ -310,17 +319,19 @@ class FollowedRequest:
         sink: StreamSink | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """The request ends at ``until``, which is ``timeout_s`` after it began, or after ``idle_s`` of silence."""
+        """Track a request that times out at ``until`` (``timeout_s`` after its start), or after ``idle_s`` idle."""
         self.until = until
         self.timeout_s = timeout_s  # If None, only an inherited deadline applies.
         self.idle_s = idle_s
         self.on_progress = on_progress
-        self.sink = sink  # Only a stream has a sink.
-        self.items: deque[bytes] = deque()  # received items that the consumer has not taken yet
+        # The sink does the flow control of a stream. It is None for other requests.
+        self.sink = sink
+        # These stream items have arrived, and have not been read yet.
+        self.items: deque[bytes] = deque()
         self.waiter: Future[None] | None = None  # The consumer awaits this for the next item, or the end.
 
     def deadline(self, now: float) -> float:
-        """When the request ends if nothing more arrives."""
+        """Return the time at which the request times out, if nothing more arrives."""
         return min(self.until, now + self.idle_s)
 
     @property
@@ -329,7 +340,7 @@ class FollowedRequest:
         return None if self.sink is None else self.sink.offset
 
     def begin(self) -> tuple[tuple[Kind, bytes], ...]:
-        """The records that ask the handler's node for keepalives, and for items."""
+        """Return the records to send with the request: WATCH asks for keepalives, and CREDIT allows stream items."""
         options: tuple[tuple[Kind, bytes], ...] = ()
         if self.idle_s < inf:
             interval_ms = max(1, int(min(self.idle_s * 1000 / KEEPALIVES_PER_TIMEOUT, MAX_TTL_MS)))
@@ -365,7 +376,8 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     little less time, share their route and their record group. A timeout that is too long for the wire has 0, which is
     no limit.
     """
-    wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)  # a huge float would overflow
+    # Cap the timeout first, because ``ceil`` overflows on infinity.
+    wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)
     step = 1 << max(0, wanted_ms.bit_length() - 5)
     ttl_ms = -(-wanted_ms // step) * step
     if ttl_ms > MAX_TTL_MS:
@@ -428,5 +440,5 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
 
 
 def is_callers_error(error: BaseException) -> bool:
-    """Whether an agent has answered with this error on purpose. Any other agent would answer the same."""
+    """Whether the request itself caused the error, so that any other agent would fail in the same way."""
     return isinstance(error, InvalidArguments) or (isinstance(error, HandlerFailed) and error.is_expected)

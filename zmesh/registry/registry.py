@@ -1,4 +1,4 @@
-"""``Registry``: the public view of the nodes and agents of the mesh, and of the node that an agent's messages go to.
+"""``Registry``: the public API for looking up the mesh's nodes and agents, and which node hosts an agent.
 
 The registry answers queries. Its data is in a ``MeshMemberTable`` (``member_table.py``).
 """
@@ -89,7 +89,7 @@ class Registry:
         return sorted(matching, key=lambda agent: (agent.agent_id, agent.node_id))
 
     def agent(self, agent_id: int) -> AgentNode | None:
-        """The agent with that id, on the node that its messages go to; None if it is not known."""
+        """Return the agent with this id, or None. If several nodes use the id, return the agent that gets messages."""
         node_id = self.home_of(agent_id)
         if node_id is None:
             return None
@@ -142,7 +142,7 @@ class Registry:
         await self.table.wait(are_active, timeout_s, f"fewer than {number} nodes are active")
 
     async def wait_for_others(self, timeout_s: float) -> None:
-        """Wait until this node is not alone. Raises ``RequestTimeout``."""
+        """Wait until another node, not counting clients, is up. Raises ``RequestTimeout`` after ``timeout_s``."""
         await self.table.wait(lambda: not self.is_alone, timeout_s, "no other node appeared")
 
     async def _wait_with_warning(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
@@ -170,7 +170,7 @@ class Registry:
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other node with an address is up."""
+        """Whether no other node is up, not counting clients."""
         return not any(map(self.address_of, self.table.nodes))
 
     def names(self) -> list[str]:
@@ -196,7 +196,7 @@ class Registry:
         return node.agents if node is not None else {}
 
     def incarnation_of(self, node_id: str) -> int:
-        """Internal. The current incarnation of a node; 0 if there has been none."""
+        """Internal. Return the node's incarnation, a number that grows with each restart, or 0 if it is unknown."""
         node = self.table.nodes.get(node_id)
         return node.record.incarnation if node is not None else 0
 
@@ -245,15 +245,15 @@ class Registry:
         return self.table.index.is_offered(name)
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
-        """Internal. The queues, as (group or pattern, name), that take what is published to a group."""
+        """Internal. Return the queue groups that subscribe to a topic, as (topic or pattern, queue name)."""
         return self.table.index.queues_of(group)
 
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
-        """Internal. The members of a queue that take work, or all if none does, as sorted (id, node, weight)."""
+        """Internal. Return a queue group's available members, or all if none is, as sorted (id, node, weight)."""
         return self.table.index.members(queue, self._why_idle)
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
-        """Internal. Whether that incarnation of a node has the agent."""
+        """Internal. Whether the agent is registered on the node, and the node's process is still ``incarnation``."""
         return node_id in self.table.index.homes_of(agent_id) and self.incarnation_of(node_id) == incarnation
 
     def _why_idle(self, node_id: str) -> str:
@@ -270,7 +270,7 @@ class Registry:
         self.table.forget(node_id)
 
     def close(self) -> None:
-        """Internal. End the watchers, and fail the calls that wait."""
+        """Internal. End all ``watch`` iterators, and fail the pending ``wait_for_...`` calls."""
         self.table.close()
 
 
@@ -299,16 +299,16 @@ class RegistryView:
             self._agents[agent.agent_id, node_id] = agent
 
     def nodes(self) -> list[NodeInfo]:
-        """All nodes, by name."""
+        """Return all nodes, sorted by name."""
         return [self._nodes[node_id] for node_id in sorted(self._nodes)]
 
     def agents(self) -> list[AgentNode]:
-        """All agents, by agent id."""
+        """Return all agents, sorted by agent id."""
         return [_with_node_status(self._nodes[key[1]], self._agents[key]) for key in sorted(self._agents)]
 
 
 def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
-    """The agent with its node's current address and status: a change of a node has no event for each agent."""
+    """Copy the node's current address and status into an agent, since node changes cause no events for agents."""
     return msgspec.structs.replace(
         agent,
         address=node.address,

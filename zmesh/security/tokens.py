@@ -1,4 +1,4 @@
-"""Tokens, which programs, browsers and people that are not nodes present to the gateways of a machine.
+"""Access tokens, with which programs, browsers and people outside the mesh authenticate to a machine's gateways.
 
 The file ``HOME/MESH/tokens.msgpack`` only has their hashes, so that somebody who reads it cannot use them. All gateways
 of the machine check the file at each use, so new and revoked tokens take effect at once.
@@ -46,23 +46,28 @@ NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 @exported_from("zmesh.security")
 class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
-    """A token as it is stored, without its text."""
+    """The stored record of a gateway access token. It does not contain the secret that clients present."""
 
-    name: str  # describes the owner: shown in logs, and used to revoke the token
-    digest: bytes  # SHA-256 of its text, or the 40 characters of its public CURVE key
-    made_ms: int  # ms since the epoch
-    expires_ms: int  # when it expires
-    # decide by the mesh's policy what it may do; without roles, it has the rights of the gateway's machine
+    name: str
+    """The token's name, which appears in logs and is used to revoke the token."""
+    digest: bytes
+    """The SHA-256 digest of the secret or, for a CURVE token, the public key as 40 Z85 characters."""
+    made_ms: int
+    """When the token was created, in milliseconds since the epoch."""
+    expires_ms: int
+    """When the token expires, in milliseconds since the epoch."""
     roles: tuple[str, ...] = ()
-    may: tuple[str, ...] = ()  # further limits, such as ``ask summarize``; empty if there are none
+    """The token's roles in the mesh's policy. Without roles, it has the permissions of the gateway's machine."""
+    may: tuple[str, ...] = ()
+    """If this is not empty, the token is further restricted to these permissions, such as ``ask summarize``."""
 
     def limits(self) -> Policy | None:
-        """The policy in ``may``; None if there are no further limits."""
+        """Return the restrictions in ``may`` as a ``Policy``, or None if there are none."""
         return _remembered_limits(self.may) if self.may else None
 
 
 class TokenFile(StoredRecord):
-    """``HOME/MESH/tokens.msgpack``."""
+    """The contents of ``HOME/MESH/tokens.msgpack``, which lists this machine's tokens."""
 
     file_kind = "tokens"
 
@@ -89,31 +94,33 @@ def limits_of(may: Sequence[str]) -> Policy:
     return Policy((), [Grant(EVERYONE, sentence.act, sentence.target) for sentence in sentences])
 
 
-_remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # Every request with a token needs its limits.
+# The parsed restrictions are cached, because every request with a token needs them.
+_remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)
 
 
 @exported_from("zmesh.security")
 class Tokens:
     """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used.
 
-    A token is a random secret that a client presents to a gateway instead of a certificate. ``make`` returns its text
+    A token is a random secret that a client presents to a gateway instead of a certificate. ``make`` returns it
     once, and stores only its hash, with its roles and its expiry.
     """
 
     def __init__(self, directory: Path) -> None:
-        """``directory`` is the mesh's directory."""
+        """Use the tokens that are stored in ``directory``, the mesh's directory ``HOME/MESH``."""
         self._path = directory / "tokens.msgpack"
         self._lock = FileLock(directory / "tokens.lock")
-        self._seen: tuple[int, int, int] | None = None  # the file's inode, mtime and size when it was last read
+        # These are the file's inode, mtime and size at the last read, which are used to detect changes.
+        self._seen: tuple[int, int, int] | None = None
         self._known: dict[bytes, Token] = {}
         self._fresh_until = 0.0
 
     def find(self, text: str, now_ms: int) -> Token | None:
-        """The valid token with this text, or None. Costs one ``stat`` of the file."""
+        """Return the unexpired token whose secret is ``text``, or None. Each call checks the file for changes."""
         return self.with_digest(hashlib.sha256(text.encode(errors="surrogateescape")).digest(), now_ms)
 
     def with_digest(self, digest: bytes, now_ms: int) -> Token | None:
-        """The valid token with this SHA-256 digest, or None."""
+        """Return the unexpired token with this ``Token.digest``, or None."""
         self._fresh_until = 0.0
         token = self.known().get(digest)
         return token if token is not None and now_ms < token.expires_ms else None
@@ -140,13 +147,13 @@ class Tokens:
         return self._known
 
     def all(self, now_ms: int) -> list[Token]:
-        """All tokens that have not expired, the oldest first."""
+        """Return all tokens that have not expired, the oldest first."""
         return [token for token in self._load() if now_ms < token.expires_ms]
 
     def make(
         self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
     ) -> tuple[str, Token]:
-        """Create a token. Returns its text, which is not stored, and its record. Raises ``UsageError``."""
+        """Create a bearer token. Returns its secret, which is not stored, and its record. Raises ``UsageError``."""
         text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         return text, self._add(hashlib.sha256(text.encode()).digest(), name, now_ms, valid_s, roles, may)
 

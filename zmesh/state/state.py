@@ -126,7 +126,7 @@ class State(SharedState):
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Make another voter the leader of the Raft store: ``to``, or else the most up-to-date voter.
 
-        A leader whose node leaves the mesh does this by itself. Raises ``UsageError`` if ``to`` has no vote, and
+        A leader whose node leaves the mesh does this automatically. Raises ``UsageError`` if ``to`` has no vote, and
         ``NetworkError`` if it has not taken over.
         """
         check_timeout(timeout_s, is_optional=False)
@@ -150,7 +150,7 @@ class State(SharedState):
         return await self._strong.set_voter(node_id, vote, timeout_s)
 
     async def contents(self, key: str) -> dict[str, Any]:
-        """The value of a key by its kind: ``{"counter": 3}``, ``{"versioned": b"..."}``; empty if the key has no value.
+        """Return a key's value by data type, such as ``{"counter": 3}``, or an empty dictionary if it has no value.
 
         For tools that do not know the kind of a key. A document is returned as one Yjs update. A value that is
         encrypted for other nodes stays encrypted.
@@ -171,7 +171,7 @@ class State(SharedState):
 
 
 class LocalState:
-    """The ``StateBackend`` on this node's stores. It applies the mesh's policy, for the node and for its clients."""
+    """Implements ``StateBackend`` with this node's stores, and enforces the policy for the node and its clients."""
 
     def __init__(
         self,
@@ -238,7 +238,10 @@ class LocalState:
             await self._level(consistency, Act.WRITE, key).delete(key, timeout_s)
 
     def _level(self, consistency: ConsistencyLevel, act: Act, key: str) -> Level:
-        """The implementation of a level. Raises ``Refused`` if the mesh's policy does not allow the access."""
+        """Authorize an access to ``key``, and return the implementation of its consistency level.
+
+        Raises ``Refused``.
+        """
         self.weak.access_check.check(act, check_state_key(key))
         return self._levels[consistency]
 
@@ -278,7 +281,7 @@ class LocalState:
         return [key for key in store.keys(prefix) if self.kinds(key) and store.access_check.shows(key)]
 
     def kinds(self, key: str) -> list[ItemKind]:
-        """The kinds of values that a key has: normally one, or none if there is no such key."""
+        """Return the data types, such as counter or set, that are stored under a key. Normally there is at most one."""
         items = self.weak.shard(self.weak.use_of(key)).items(key)
         now_ms = self.weak.wall_ms()
         return sorted(dict.fromkeys(item.kind for item in items.values() if item.is_alive(now_ms)))
@@ -346,9 +349,9 @@ class StateHost:
         peers: InitialSync,
         codec_for: CodecFactory,
     ) -> None:
-        """``announce`` publishes this node's role in the Raft store in its record."""
+        """Create the stores. The callback ``announce`` tells the mesh about this node's role in the Raft store."""
         is_on_ephemeral = is_ephemeral(credentials.identity.certificate)
-        # An ephemeral machine gets no state file, so its weak store reuses replica ids, as clients do.
+        # An ephemeral machine gets no state file. Like a client, it reuses the CRDT writer ids of earlier processes.
         storage = None if is_on_ephemeral else credentials.state
         runtime = plane.runtime
         self._runtime = runtime
@@ -405,7 +408,7 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine would lose a replica, so it takes none, even from a leader of an earlier version.
+        # An ephemeral machine's disk will vanish, so it never stores a Raft replica, even if an older leader asks.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
@@ -458,7 +461,7 @@ class StateHost:
 
     @property
     def lifecycles(self) -> dict[str, ReplicaLifecycle]:
-        """The Raft replicas that this node runs, by member. There are none with an etcd."""
+        """The Raft replicas that this node runs, by member name. It is empty if the mesh uses etcd."""
         return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
@@ -492,7 +495,7 @@ class StateHost:
         await self.weak.epochs.close()
 
     async def leave(self) -> None:
-        """Hand over the writes that only this node has, before it waits for its last acknowledgements."""
+        """Replicate the writes that only this node has. Call this before the shutdown waits for acknowledgements."""
         await self.weak.leave()
         self.channel.leave()
 

@@ -47,8 +47,10 @@ TLS_FALLBACK_S: Final = 0.05
 # The delay before reconnecting after a direct connection breaks. The kernel closes a dead process's sockets one by one,
 # so an immediate attempt could reach a socket that is about to close.
 RECONNECT_DELAY_S: Final = 0.05
-STEADY_S: Final = 5.0  # a direct connection that lasted this long is reopened at once
-RETRY: Final = Backoff(1.0, 60.0)  # the backoff between attempts at a direct connection
+# If a direct (Unix or TLS) connection breaks after lasting this long, it is reopened without backoff.
+STEADY_S: Final = 5.0
+# This is the backoff between attempts at a direct connection.
+RETRY: Final = Backoff(1.0, 60.0)
 
 
 class PeerTransport:
@@ -74,7 +76,9 @@ class PeerTransport:
         least_wait_s: float = 0.0,
         timeout_scale: float = 1.0,
     ) -> None:
-        """``dealer`` creates the ZeroMQ transport from two callbacks, for connection and disconnection.
+        """Create a closed transport.
+
+        ``dealer(connected, disconnected)`` creates the ZeroMQ transport to fall back to.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
@@ -146,7 +150,7 @@ class PeerTransport:
     # -- direct connections --------------------------------------------------------------------------------------------
 
     def _try_direct(self) -> bool:
-        """Start a direct connection, and return whether an attempt began. The address may belong to another node."""
+        """Start connecting over a Unix socket, or else over TLS. Returns False if neither attempt could be started."""
         self._stop_timer()
         public_key = self._address.curve_public
         tls = self._address.tls
@@ -154,10 +158,12 @@ class PeerTransport:
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
         fallback_s = max(UNIX_FALLBACK_S, self._least_wait_s)
         if self._may_use_unix:
-            with suppress(OSError):  # no listener: the peer is on another machine, or belongs to another user
+            # Connecting fails if the peer is on another machine, or belongs to another user.
+            with suppress(OSError):
                 self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
         if self._direct is None and self._may_use_tls and tls is not None:
-            with suppress(OSError):  # there are no free file descriptors; ZeroMQ will report it
+            # This fails if no file descriptor is free. The fallback to ZeroMQ then reports that error.
+            with suppress(OSError):
                 self._direct = TlsConnection(
                     self._loop,
                     self._tasks,
@@ -214,7 +220,8 @@ class PeerTransport:
             if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
                 self._direct_ended()
                 return
-            # The DEALER stays open until the peer has the marker. If the DEALER breaks first, both connections close.
+            # The marker is the last frame over ZeroMQ, and tells the peer to switch. The DEALER stays open until the
+            # peer has received it. If the DEALER breaks first, both connections are closed.
             self._use_direct(direct)
         else:
             self._dealer.close()
@@ -246,7 +253,8 @@ class PeerTransport:
         self._timer = None
         self._disconnected()
         if not self.is_open or self._direct is not None or self._dealer.is_open:
-            return  # a callback has closed this transport, or opened it again
+            # The callback has closed or reopened this transport.
+            return
         if self._loop.time() - self._direct_since >= STEADY_S:
             self._retry_s = RETRY.first_s
             if self._try_direct():
@@ -268,8 +276,9 @@ class PeerTransport:
         if not self._dealer.is_open:
             try:
                 self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
-            except OSError:  # too many open files
-                self.close()  # The link reopens the transport for its next send, and reports the cause.
+            except OSError:
+                # There are too many open files. The link reopens the transport for its next send, and reports that.
+                self.close()
 
     def _dealer_connected(self) -> None:
         if not self._uses_direct:
@@ -277,7 +286,7 @@ class PeerTransport:
 
     def _dealer_disconnected(self) -> None:
         if self._uses_direct:
-            # The marker may be lost, and the peer would wait for it.
+            # The frame that tells the peer to switch connections may be lost, and the peer would wait for it forever.
             self._direct_ended()
         else:
             self._disconnected()
@@ -311,7 +320,7 @@ class NodeTransports:
         timeout_scale: float = 1.0,
         relays: RelayThread | None = None,
     ) -> None:
-        """``plane_state`` records every node from which anything is received.
+        """Wrap the node's bound sockets. Each sender is recorded in ``plane_state``, for the failure detector.
 
         ``tls_socket`` is a listening socket, on which other machines connect over TLS.
         """
@@ -338,7 +347,7 @@ class NodeTransports:
         self._timeout_scale = timeout_scale
 
     def connection_to(self, fingerprint: str) -> str:
-        """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
+        """Return the name of the transport to the peer with this key fingerprint, or "" if it is not connected."""
         transport = self._opened.get(fingerprint)
         return transport.connection if transport is not None else ""
 
@@ -389,7 +398,7 @@ class NodeTransports:
 
 
 class NodePublishSocket:
-    """Implements ``PublishSocket`` with the XPUB and the subscribers at the Unix socket."""
+    """Implements ``PublishSocket``: it publishes on the XPUB socket, and to local subscribers over Unix sockets."""
 
     def __init__(self, xpub: XpubSocket, subscribers: UnixSubscribers, receiver: SubscriberReceiver) -> None:
         self._xpub = xpub
@@ -534,7 +543,7 @@ class ChosenSubscription:
 
 
 def _ignore() -> None:
-    """Ignore the marker callback: a subscription sends no frames over ZeroMQ, so it needs no marker."""
+    """Do nothing. This fills a ``UnixConnection`` callback that only point-to-point connections need."""
 
 
 class NodeInbound:

@@ -39,7 +39,7 @@ HEARTBEAT_BYTES: Final = 1024
 
 
 class ConnectionListener(Protocol):
-    """The owner of a ``CurveRouter``."""
+    """The callbacks through which a ``CurveRouter`` reports clients and messages to its owner."""
 
     def admit(self, key: bytes, address: str) -> None:
         """Raise ``Refused`` to reject a public key, or another ``NetworkError`` to make its client retry."""
@@ -124,7 +124,7 @@ class CurveRouter:
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._connections: dict[str, CurveConnection] = {}
-        # The descriptors of open TCP connections, with None until their first message.
+        # This maps the file descriptor of each open TCP connection to its object, or to None until its first message.
         self._descriptors: dict[int, CurveConnection | None] = {}
         # Maps each descriptor to its count of received bytes at the start of its unfinished message.
         self._message_starts: dict[int, int] = {}
@@ -157,7 +157,8 @@ class CurveRouter:
         }
         for socket, read in self._readers.items():
             self._loop.add_reader(socket.fileno(), read)
-            read()  # The descriptors are edge-triggered.
+            # Read once now, because an edge-triggered descriptor does not signal events that are already pending.
+            read()
 
     def _bind(self, host: str, port: int) -> str:
         try:
@@ -208,7 +209,8 @@ class CurveRouter:
                 status = zeromq.OK
             except NetworkError as error:
                 status = zeromq.REFUSED if isinstance(error, Refused) else zeromq.RETRY
-            self._track()  # The client may reuse the routing id of a connection that has just ended.
+            # Process disconnections first, because the client may reuse the routing id of a closed connection.
+            self._track()
             self._zap.send_multipart([*envelope, status, b"", b"%s %d" % (key, next(self._numbers)), b""])
 
     def _track(self) -> None:

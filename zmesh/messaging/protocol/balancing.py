@@ -35,11 +35,11 @@ JITTER: Final = 0.1
 
 
 class BreakerState(enum.Enum):
-    """Whether the agent gets work."""
+    """The state of a circuit breaker: CLOSED allows all requests, OPEN none, and HALF_OPEN one trial at a time."""
 
     CLOSED = "closed"
     OPEN = "open"
-    HALF_OPEN = "half-open"  # one request at a time
+    HALF_OPEN = "half-open"
 
 
 CLOSED, OPEN, HALF_OPEN = BreakerState  # Looking up an enum member costs 100 ns in CPython 3.11.
@@ -79,7 +79,7 @@ class Breaker:
         return OPEN if now < self._retry_at else HALF_OPEN
 
     def admits(self, now: float) -> bool:
-        """Whether its agent may get a request."""
+        """Whether the breaker allows a request now: it is closed, or half-open with no trial request running."""
         return not self._is_open or (now >= self._retry_at and not self._is_probing)
 
     def begin(self) -> bool:
@@ -157,17 +157,21 @@ class Target:
     def __init__(self, agent_id: int, node_id: str, weight: int = 1, distance: int = 0) -> None:
         self.agent_id = agent_id
         self.node_id = node_id
-        self.weight = weight  # the agent's share of the work under WEIGHTED
-        self.distance = distance  # 0: on this node; 1: on this machine; 2: in this zone; 3: elsewhere
-        self.outstanding = 0  # this node's requests and messages that await the agent's reply or acknowledgement
-        self.load = 0  # the agent's last reported count of waiting messages and running handlers
+        # This is the agent's share of the work with ``Choice.WEIGHTED``.
+        self.weight = weight
+        # The distance is 0 on this node, 1 on this machine, 2 in this zone, and 3 elsewhere.
+        self.distance = distance
+        # This counts this node's requests and messages that await the agent's reply or acknowledgement.
+        self.outstanding = 0
+        # This is the agent's last reported count of waiting messages and running handlers.
+        self.load = 0
         self.breaker = Breaker()
 
     def __repr__(self) -> str:
         return f"Target({self.agent_id} on {self.node_id})"
 
 
-# The fractional parts of the golden ratio's multiples are spread as evenly as possible.
+# Weighted choice steps through the range from 0 to 1 by the golden ratio, which spreads the choices most evenly.
 GOLDEN: Final = 0.6180339887498949
 MAX_SESSIONS: Final = 10_000  # Each capability keeps this many sticky sessions, and evicts the least recently used.
 MAX_CACHED_RENDEZVOUS_KEYS: Final = 4096
@@ -176,7 +180,7 @@ T = TypeVar("T", bound=Target)
 
 
 def rendezvous_score(agent_id: int, key: str) -> int:
-    """An agent's score for a key: the highest wins (Thaler, Ravishankar: name-based mappings, 1996)."""
+    """Return an agent's rendezvous hash for a key. The highest score wins (Thaler and Ravishankar, 1996)."""
     text = f"{agent_id}\0{key}".encode("utf-8", "surrogatepass")
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
 
@@ -191,10 +195,12 @@ class Chooser(Generic[T]):
         self._rng = rng
         self._next_index = 0
         self._fraction = 0.0
-        self._seen: Sequence[T] | None = None  # the candidates from which the following fields were computed
+        # The following fields are caches, which are rebuilt when the list of candidates is no longer this object.
+        self._seen: Sequence[T] | None = None
         self._total_weights: list[int] = []
         self._near: list[T] = []
-        self._ring: list[T] = []  # the candidates repeated twice, so that a slice can wrap around
+        # This lists the candidates twice, so that a slice can wrap around.
+        self._ring: list[T] = []
         self._present: dict[T, None] = {}
         self._rendezvous_cache: dict[str, T] = {}
         self._sessions: OrderedDict[str, T] = OrderedDict()
@@ -253,7 +259,8 @@ class Chooser(Generic[T]):
         second = int(random() * (count - 1))
         one = candidates[first]
         if second >= first:
-            second += 1  # skip the first, so that the two differ
+            # Skip the first choice, so that the two agents differ.
+            second += 1
         other = candidates[second]
         return one if one.load + one.outstanding <= other.load + other.outstanding else other
 
@@ -285,14 +292,16 @@ class Chooser(Generic[T]):
         return self._round_robin(self._near, key)
 
 
-# This delay exceeds the lag of a busy event loop, and still lets a request try three nodes within a second.
+# A node counts as late after at least this long without an acknowledgement. The delay exceeds the lag of a busy event
+# loop, and still lets a request try three nodes within a second.
 MIN_LATE_S: Final = 0.2
 LATE_ROUND_TRIPS: Final = 3
-SMOOTHING_GAIN: Final = 1 / 8  # the weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298)
+# This is the weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298).
+SMOOTHING_GAIN: Final = 1 / 8
 
 
 class AckTimer:
-    """How long a peer has left records unacknowledged, and how long is usual for its link.
+    """Detects that a peer's acknowledgements are late, compared with the usual round-trip time of its link.
 
     The wait restarts with each acknowledgement, so a link that is merely saturated is not late.
     """
@@ -301,14 +310,18 @@ class AckTimer:
 
     def __init__(self, min_s: float = MIN_LATE_S) -> None:
         self.late_after_s = self._min_s = min_s
-        self.waited_s = 0.0  # time spent waiting for an acknowledgement
-        self.idle_s = 0.0  # time spent with nothing to be acknowledged
+        # ``waited_s`` grows while an acknowledgement is outstanding, and ``idle_s`` while none is.
+        self.waited_s = 0.0
+        self.idle_s = 0.0
         self._round_trip_s = 0.0
         self._acked = 1
         self._oldest_at: float | None = None
 
     def advance(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
-        """Let ``step_s`` pass. ``oldest_at`` is when the oldest unacknowledged frame was sent, if there is one."""
+        """Advance the timer by ``step_s``.
+
+        ``oldest_at`` is the send time of the oldest unacknowledged frame, if any.
+        """
         if acked != self._acked:
             self._acked = acked
             self.waited_s = 0.0
@@ -322,20 +335,23 @@ class AckTimer:
         self._oldest_at = oldest_at
 
     def _measured(self, round_trip_s: float) -> None:
-        round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the link
+        # Cap the sample, so that one outage does not inflate the estimate.
+        round_trip_s = min(round_trip_s, 2 * self.late_after_s)
         self._round_trip_s += SMOOTHING_GAIN * (round_trip_s - self._round_trip_s)
         self.late_after_s = max(self._min_s, LATE_ROUND_TRIPS * self._round_trip_s)
 
 
-MAX_ATTEMPTS: Final = 16  # agents asked for one request, including the first
+# One request is sent to at most this many agents, including the first.
+MAX_ATTEMPTS: Final = 16
 # Only the first attempt and one hedge run at once. More hedges would multiply the load just when it is high.
 MAX_AT_ONCE: Final = 2
-# Concurrent attempts on late nodes are limited, because a handler that blocks the loop makes every node late in turn.
+# At most this many attempts run at once while their nodes are late with acknowledgements. Otherwise, a request whose
+# handler blocks the event loop would spread to every node in turn.
 MAX_WHILE_LATE: Final = 4
 
 
 class AttemptOutcome(enum.Enum):
-    """The outcome of one attempt. Later members are more informative to the requester."""
+    """The outcome of one attempt. If several attempts fail, the caller gets the outcome that is listed last here."""
 
     LOST = "lost"  # The node or the agent is gone, so another agent may be asked.
     TIMED_OUT = "timed_out"
@@ -347,13 +363,13 @@ _INFORMATIVENESS: Final = {outcome: rank for rank, outcome in enumerate(AttemptO
 
 
 class AskAgent(Struct, frozen=True):
-    """Ask an agent that has not been asked for this request. If there is none, call ``nobody_left``."""
+    """An effect: send the request to an untried agent, or call ``RequestPlan.nobody_left`` if there is none."""
 
     attempt: int
 
 
 class FinishRequest(Struct, frozen=True):
-    """Use this attempt's outcome as the request's, and cancel the others. No effect follows."""
+    """The final effect: complete the request with this attempt's outcome, and cancel the other attempts."""
 
     attempt: int
 
@@ -369,7 +385,7 @@ class RequestPlan:
     """
 
     def __init__(self, hedge_after_s: float | None = None) -> None:
-        """``hedge_after_s``: how long an answer may take before a second agent is asked too."""
+        """Create a plan. If no reply arrives within ``hedge_after_s``, the request is also sent to a second agent."""
         self._hedge_after_s = hedge_after_s
         self._hedge_at: float | None = None
         self._asked = 0

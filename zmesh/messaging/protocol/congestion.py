@@ -23,18 +23,24 @@ MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
 MIN_WINDOW_BYTES: Final = 16 * KIB
-FAST_WINDOW_BYTES: Final = 256 * KIB  # a path with this window does not count as slow, even if it has a queue
+# A path whose estimated window is at least this large never counts as slow, even if it has a queueing delay.
+FAST_WINDOW_BYTES: Final = 256 * KIB
 # The window's growth factor per round trip is limited, because a traffic shaper lets a first burst pass at full speed.
 MAX_GROWTH: Final = 9
 CHUNKS_PER_WINDOW: Final = 8  # Several chunks keep acknowledgements arriving while the window is full.
 MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
-MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES  # a payload up to this size is never split
+# A payload up to this size is never split.
+MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES
 # With fewer bytes in flight, frames are not measured: they say nothing about the bandwidth, and measuring takes time.
 MEASURED_BYTES: Final = 8 * KIB
-TIMESTAMP_STEP_S: Final = 0.001  # the resolution of the timestamps in frames
+# This is the resolution of the timestamps in frames.
+TIMESTAMP_STEP_S: Final = 0.001
 OVERLOAD_FACTOR: Final = 1.5  # If the queue exceeds its target by this factor, earlier estimates are discarded.
-MEMORY_S: Final = 2.0  # a measurement counts for at least this long, and at most twice as long
-BASE_S: Final = 20.0  # A persistent queue is drained this often to remeasure the path, which costs a round trip.
+# A window estimate is remembered for at least this long, and at most twice as long.
+MEMORY_S: Final = 2.0
+# If a queueing delay lasts this long, the window shrinks to drain the queue, so that the base delay can be measured
+# again. That costs one round trip.
+BASE_S: Final = 20.0
 # A peer is stalled after this long without an acknowledgement. Even 64 kbit/s deliver the first chunk in this time.
 STALL_S: Final = 1.0
 QUEUED_STALL_S: Final = 3.0  # The limit is higher on a path with a recent queue, which delays acknowledgements.
@@ -42,15 +48,20 @@ QUEUED_STALL_S: Final = 3.0  # The limit is higher on a path with a recent queue
 
 class _Mode(enum.Enum):
     MEASURING = "measuring"
-    STALLED = "stalled"  # the peer is paused or unreachable, which says nothing about the path
-    LOCAL = "local"  # the peer is on this machine, so there is no path
+    # The peer has stopped acknowledging. It is paused or unreachable, so the delay says nothing about the bandwidth.
+    STALLED = "stalled"
+    # The peer is on this machine, so no congestion control is needed.
+    LOCAL = "local"
 
 
 class _SentFrame(Struct, gc=False):
-    end: int  # the number after the frame's last record
+    # This is the sequence number of the frame's last record, plus 1.
+    end: int
     sent_at: float
-    in_flight_bytes: int  # including this frame
-    oldest_at: float  # when the oldest frame in flight was sent
+    # These fields describe the unacknowledged frames when this frame was sent: their total size (including this frame),
+    # and the send time and size of the oldest.
+    in_flight_bytes: int
+    oldest_at: float
     oldest_bytes: int
 
 
@@ -90,9 +101,11 @@ class CongestionWindow:
     )
 
     def __init__(self) -> None:
-        self.measured: deque[_SentFrame] = deque()  # Call ``acknowledged`` only while this is not empty.
+        # These frames are being timed. The link needs to call ``acknowledged`` only while there are any.
+        self.measured: deque[_SentFrame] = deque()
         self._mode = _Mode.MEASURING
-        self._valid_from = -inf  # frames that were sent earlier are not measured
+        # Frames that were sent before this time give no valid measurement.
+        self._valid_from = -inf
         self._progress_at = -inf
         self._forget_path()
         self._restart()
@@ -101,19 +114,24 @@ class CongestionWindow:
         # Call ``sent`` only with at least this many bytes in flight. The threshold starts at 0, so that the first
         # frames of a connection measure its round-trip time.
         self.measured_from_bytes = 0
-        self._base_s = inf  # the round trip without a queue
-        self._base_at = -inf  # when a frame last met no queue
+        # This is the minimum round-trip time, which is assumed to include no queueing delay.
+        self._base_s = inf
+        # This is the time of the last measurement that showed little or no queueing delay.
+        self._base_at = -inf
         self._draining_since = inf
-        self._one_way_base_s = inf  # the one-way delay without a queue, plus the offset between the two clocks
+        # This is the one-way delay without a queue, plus the offset between the two clocks.
+        self._one_way_base_s = inf
         # This is the fewest bytes in flight at any measurement. Both base delays include their transmission time.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
-        self._recent_bytes = 0  # the largest window that was estimated in this period
-        self._earlier_bytes = 0  # the largest estimate of the previous period
+        # These are the largest window estimates of the current and of the previous period of ``MEMORY_S``.
+        self._recent_bytes = 0
+        self._earlier_bytes = 0
         self._period_ends_at: float | None = None
         self._draining_since = inf  # While a queue is being drained, the window is minimal.
-        self._queued_since: float | None = None  # when frames began to queue up on the path
+        # This is when frames began to queue up on the path.
+        self._queued_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
 
     def _resize(self, window_bytes: int) -> None:
@@ -126,7 +144,8 @@ class CongestionWindow:
     def connected(self, now: float, *, is_local: bool) -> None:
         """Record a new connection, perhaps over another path. All frames in flight are sent again now."""
         if self._base_s < inf:
-            self._valid_from = now  # an acknowledgement may be for the first copy of a frame, or for the second
+            # Do not time retransmitted frames, because their acknowledgement could belong to either copy.
+            self._valid_from = now
         else:
             for frame in self.measured:
                 frame.sent_at = frame.oldest_at = now
@@ -143,7 +162,10 @@ class CongestionWindow:
             self._restart()
 
     def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
-        """Record a frame whose records end before ``end``. ``oldest_*`` describe the oldest frame in flight."""
+        """Start timing a frame whose record numbers are below ``end``.
+
+        ``oldest_*`` describe the oldest unacked frame.
+        """
         if not self.measured:
             self._progress_at = now
         self.measured.append(_SentFrame(end, now, in_flight_bytes, oldest_at, oldest_bytes))

@@ -30,13 +30,17 @@ if TYPE_CHECKING:
 
 
 class RemovalCause(enum.Enum):
-    """Why a message leaves a journal."""
+    """Why a message is deleted from a journal.
 
-    ACKED = "kept"  # stored in the receiver's journal
+    ACKED means that the receiver has stored it, REFUSED that the mesh's policy forbids it, and MOVED that it was
+    reassigned to another agent.
+    """
+
+    ACKED = "kept"
     EXPIRED = "expired"
     HANDLED = "handled"
-    REFUSED = "refused"  # forbidden by the mesh's policy
-    MOVED = "moved"  # reassigned to another agent by the sender
+    REFUSED = "refused"
+    MOVED = "moved"
 
 
 SPARE: Final = 64  # A queue or heap may hold this many finished entries before it is compacted.
@@ -45,7 +49,8 @@ SPARE: Final = 64  # A queue or heap may hold this many finished entries before 
 # -- messages and effects of the sender --------------------------------------------------------------------------------
 
 
-OutboxKey = tuple[int, int]  # identifies a sequence at its sender: the receiving agent, and the priority
+# The sender identifies each ordered sequence of messages by (receiving agent, priority).
+OutboxKey = tuple[int, int]
 
 
 class SentSpan(NamedTuple):
@@ -67,7 +72,10 @@ class SentSpan(NamedTuple):
 
 
 class SendDurableBatch(Struct, frozen=True):
-    """Send these spans to the node, in order. ``afters`` has each span's ``after`` (see ``DurableSender``)."""
+    """An effect: send these ranges of messages to the node, in order.
+
+    For each range, ``afters`` has the number of the preceding message, which lets the receiver detect gaps.
+    """
 
     node_id: str
     spans: tuple[SentSpan, ...]
@@ -78,7 +86,8 @@ class ForgetMessages(Struct, frozen=True):
     """Delete these messages from the journal, and update their receipts. No later effect names them again."""
 
     spans: tuple[SentSpan, ...]
-    cause: RemovalCause  # ACKED or EXPIRED
+    # The cause is ACKED or EXPIRED.
+    cause: RemovalCause
 
 
 SenderEffect = SendDurableBatch | ForgetMessages
@@ -90,7 +99,8 @@ SenderEffect = SendDurableBatch | ForgetMessages
 class SequenceKey(NamedTuple):
     """Identifies a sequence: messages that are delivered in order."""
 
-    journal_id: bytes  # the id of the sender's journal
+    # This is the id of the sender's journal.
+    journal_id: bytes
     to_agent: int
     priority: int
 
@@ -101,11 +111,15 @@ class ReceivedSpan(NamedTuple):
     sequence: SequenceKey
     first: int
     last: int
-    row: int = 0  # the span's row in the journal
-    expires_at: float | None = None  # on the clock that supplies ``now``
-    attempts: int = 0  # This count comes from the journal. A message with attempts is a span by itself.
+    # This is the journal row that stores the messages.
+    row: int = 0
+    # The expiry time uses the same clock as the ``now`` arguments.
+    expires_at: float | None = None
+    # The journal has recorded this many delivery attempts. If there are any, the span has only one message.
+    attempts: int = 0
     is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span to another agent.
-    is_poison_candidate: bool = False  # another node was lost while it had these messages
+    # If true, another node was lost while it had these messages, so they may crash their handler's process.
+    is_poison_candidate: bool = False
 
     @property
     def length(self) -> int:
@@ -113,12 +127,12 @@ class ReceivedSpan(NamedTuple):
         return 1 + self.last - self.first
 
 
-# This attempt count marks a message that has ended before an earlier message of its span.
+# This special attempt count marks a message that is finished, while an earlier message in its journal row is not.
 ENDED: Final = -1
 
 
 def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
-    """Split a span so that each attempted message is a span by itself. ``attempts`` is keyed by message number."""
+    """Split a range of messages so that each attempted message is separate. ``attempts`` maps numbers to counts."""
     parts = []
     first = span.first
     for number in range(span.first, span.last + 1):
@@ -180,7 +194,8 @@ class DeleteMessages(Struct, frozen=True):
     """Delete these messages from the journal, and report the cause to their senders."""
 
     spans: tuple[ReceivedSpan, ...]
-    cause: RemovalCause  # HANDLED, EXPIRED, REFUSED or MOVED
+    # The cause is never ACKED, which only the sender uses.
+    cause: RemovalCause
 
 
 class MakeDeadLetter(Struct, frozen=True):
@@ -199,9 +214,12 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 RECORD_BYTES: Final = 64  # This overhead is counted for each message, so a batch has at most 1024 messages.
 SPAN_BYTES: Final = 16 * 1024  # Messages share a row up to this size. A larger message gets its own row.
 BATCH_BYTES: Final = 64 * 1024
-WINDOW_BYTES: Final = 1024 * 1024  # the limit of unacknowledged bytes per node, except for one larger message
-QUANTUM_BYTES: Final = BATCH_BYTES // 8  # a sequence's share of a batch, if other sequences of its priority wait
-LOW_PRIORITY_EVERY: Final = 8  # every eighth batch begins with a lower priority
+# At most this many bytes may be unacknowledged per node, unless a single message is larger.
+WINDOW_BYTES: Final = 1024 * 1024
+# Sequences of equal priority fill a batch round-robin, with this many bytes per turn.
+QUANTUM_BYTES: Final = BATCH_BYTES // 8
+# Every eighth batch begins with a lower priority, which prevents starvation.
+LOW_PRIORITY_EVERY: Final = 8
 ANY_NUMBER: Final = 1 << 62
 
 
@@ -220,7 +238,7 @@ GONE = OutboxState.GONE
 
 
 class OutboxEntry:
-    """A span in the sender's journal."""
+    """A range of messages in the sender's journal. ``cost`` is its size in bytes, including the overhead."""
 
     __slots__ = ("cost", "expires_at", "span", "state")
 
@@ -232,7 +250,7 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The messages to one agent with one priority. All spans in ``out`` precede the spans in ``waiting``."""
+    """The sender's queue for one agent and priority. ``out`` is sent but unacknowledged, and ``waiting`` follows it."""
 
     __slots__ = (
         "gone",
@@ -253,13 +271,18 @@ class OutboundSequence:
         self.priority = priority
         self.waiting: deque[OutboxEntry] = deque()
         self.out: deque[OutboxEntry] = deque()
-        self.out_count = 0  # the number of messages in ``out``
-        self.gone = 0  # spans in ``waiting`` that have expired and are not removed yet
-        self.newest = 0  # the highest message number so far
+        # This is the number of messages in ``out``.
+        self.out_count = 0
+        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        self.gone = 0
+        # This is the highest message number so far.
+        self.newest = 0
         self.is_paused = False  # While messages are renumbered, nothing is sent, and acks are ignored.
-        self.max_sent = 0  # the highest number ever sent, and so the highest that a node may acknowledge
-        self.node: ReceivingNode | None = None  # the sequence's last destination
-        self.next_node: ReceivingNode | None = None  # the sequence's next destination
+        # This is the highest number ever sent, and so the highest that a node may acknowledge.
+        self.max_sent = 0
+        # The messages were last sent to ``node``, and will next be sent to ``next_node``. These differ after a move.
+        self.node: ReceivingNode | None = None
+        self.next_node: ReceivingNode | None = None
 
     def has_waiting(self) -> bool:
         """Drop expired spans from the front of ``waiting``, and return whether any span remains."""
@@ -283,13 +306,14 @@ class ReceivingNode:
     __slots__ = ("_batches", "_last_assigned", "_queues", "_room", "node_id", "out", "out_bytes")
 
     def __init__(self, node_id: str, room: Mapping[int, int], last_assigned: Callable[[int, int], int]) -> None:
-        """``room`` (the message limit per agent) and ``last_assigned`` are shared with the ``DurableSender``."""
+        """Create the send queues for a node. ``room`` maps agents to their limits of unacknowledged messages."""
         self._last_assigned = last_assigned
         self.node_id = node_id
         self._room = room
         self.out: dict[OutboundSequence, None] = {}
         self.out_bytes = 0
-        self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}  # by priority
+        # Each priority has a round-robin queue of the sequences that have messages to send.
+        self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
         self._batches = 0
 
     def enqueue(self, sequence: OutboundSequence) -> None:
@@ -386,18 +410,22 @@ class DurableSender:
     """
 
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
-        """``last_assigned`` returns the last number of a sequence that was acknowledged and is still stored, or 0."""
+        """Create a sender. ``last_assigned(agent, priority)`` returns the last acked but still stored number, or 0."""
         self._last_assigned = last_assigned
-        self.stray_answers = 0  # answers about sequences that were not sent to the answering node
+        # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
+        self.stray_answers = 0
         self.sequences: dict[OutboxKey, OutboundSequence] = {}
         self._of_agent: dict[int, list[OutboundSequence]] = {}
-        self._locations: dict[int, str] = {}  # the node of each agent
-        # Maps an agent to the number of messages that each of its sequences may have out. The default is no limit.
+        # This maps each agent to its node.
+        self._locations: dict[int, str] = {}
+        # This limits each agent's unacknowledged messages per priority. Agents that are not listed have no limit.
         self._room: dict[int, int] = {}
         self._nodes: dict[str, ReceivingNode] = {}
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
-        self._serial = 0  # breaks ties in the heap, so that it compares no entries
-        self._expiring = 0  # live entries that have an expiry
+        # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
+        self._serial = 0
+        # This counts the unfinished entries with an expiry time, to decide when to compact the heap.
+        self._expiring = 0
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -429,7 +457,7 @@ class DurableSender:
         return self.advance(now, touched)
 
     def set_location(self, now: float, agent: int, node_id: str | None) -> tuple[SenderEffect, ...]:
-        """Set the node that an agent is on, or None. Messages already out stay out until they are answered or lost."""
+        """Set an agent's node, or None. Messages in flight stay with the old node until they are acked or lost."""
         if self._locations.get(agent) == node_id:
             return ()
         if node_id is None:
@@ -439,7 +467,7 @@ class DurableSender:
         return self.advance(now, self._of_agent.get(agent, ()))
 
     def limit(self, now: float, agent: int, room: int | None) -> tuple[SenderEffect, ...]:
-        """Limit how many messages of each sequence to this agent may be out, give or take a span. None: no limit."""
+        """Limit an agent's unacknowledged messages to about ``room`` per priority. None removes the limit."""
         if room is None:
             self._room.pop(agent, None)
         else:
@@ -448,11 +476,11 @@ class DurableSender:
 
     @property
     def agents(self) -> KeysView[int]:
-        """The agents with sequences here, until ``forget_idle``. The driver calls ``set_location`` for each."""
+        """The destination agents that this sender tracks. The driver must call ``set_location`` for each."""
         return self._of_agent.keys()
 
     def forget_idle(self) -> None:
-        """Forget all agents and nodes without messages. A later answer about one of them counts as a stray."""
+        """Forget all agents and nodes without messages. Later acknowledgements about them are ignored."""
         for agent, sequences in list(self._of_agent.items()):
             if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
                 del self._of_agent[agent]
@@ -580,7 +608,7 @@ class DurableSender:
         return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
 
     def out_bytes(self, node_id: str) -> int:
-        """The size of the messages that are out to a node, with ``RECORD_BYTES`` for each."""
+        """Return the size of a node's unacknowledged messages, including ``RECORD_BYTES`` of overhead for each."""
         node = self._nodes.get(node_id)
         return node.out_bytes if node is not None else 0
 
@@ -594,7 +622,7 @@ class DurableSender:
         return sequence
 
     def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
-        """Find the sequence that a node answers about; None if it was not last sent to that node."""
+        """Find the sequence that an acknowledgement or gap report refers to, or return None if it must be ignored."""
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
             self.stray_answers += 1
@@ -619,7 +647,8 @@ class DurableSender:
             spans.append(entry.span)
         if not out and node is not None:
             node.out.pop(sequence, None)
-            waiting = sequence.waiting  # the answer may arrive after the session was lost
+            # A late acknowledgement may also cover messages that were requeued when the session was lost.
+            waiting = sequence.waiting
             while waiting and waiting[0].span.last <= last:
                 entry = waiting.popleft()
                 if entry.state is GONE:
@@ -686,7 +715,7 @@ class DurableSender:
             self._expiring -= 1
 
     def _expire(self, now: float) -> tuple[SenderEffect, ...]:
-        """Drop waiting spans that have expired. A span that is out may be stored already: ``_take_back`` checks it."""
+        """Drop expired unsent messages. Sent messages may have arrived, so they expire only if they are requeued."""
         expiries = self.expiries
         spans: list[SentSpan] = []
         while expiries and expiries[0][0] <= now:
@@ -706,21 +735,23 @@ def _forget(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, .
 
 
 class PendingSpan:
-    """Messages in the receiver's journal that have not ended yet."""
+    """A range of messages in the receiver's journal that still have to be handled."""
 
     __slots__ = ("attempts", "is_gone", "is_out", "is_poison_candidate", "may_begin", "span")
 
     def __init__(self, span: ReceivedSpan, *, may_begin: bool) -> None:
         self.span = span
         self.attempts = span.attempts
-        self.may_begin = may_begin  # the first attempt may begin before it is counted in the journal
-        self.is_poison_candidate = not may_begin  # The span may have killed a process.
+        # If true, the handler may start before the attempt has been recorded in the journal.
+        self.may_begin = may_begin
+        # If true, these messages may have crashed a process that was handling them.
+        self.is_poison_candidate = not may_begin
         self.is_out = False
         self.is_gone = False
 
 
 class InboundSequence:
-    """The receiver's state of one sequence."""
+    """The receiver's state for one ordered sequence: the messages of one sender's journal to one agent and priority."""
 
     __slots__ = (
         "accepted",
@@ -743,18 +774,27 @@ class InboundSequence:
     def __init__(self, key: SequenceKey, last: int, agent: ReceivingAgent) -> None:
         self.key = key
         self.agent = agent
-        self.queue = agent.queue_of(key.priority)  # the sequence is in this queue while its first span may be delivered
-        self.last = last  # the last number committed
-        self.accepted = last  # the last number found to be new; equals ``last`` if no commit is running
-        self.in_flight: deque[int] = deque()  # the last numbers of spans that are being committed
+        # The sequence waits in this round-robin queue of its agent while it has messages to deliver.
+        self.queue = agent.queue_of(key.priority)
+        # ``last`` is the highest committed message number. ``accepted`` also includes the commits in progress, whose
+        # last numbers are in ``in_flight``.
+        self.last = last
+        self.accepted = last
+        self.in_flight: deque[int] = deque()
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
-        self.gap_at = 0  # the first number of the latest span that arrived beyond the current gap
-        self.undone_at = -1  # the value of ``last`` when a commit failed
+        # This is the first message number of the latest span that was rejected because of the current gap.
+        self.gap_at = 0
+        # This was the value of ``last`` when a commit failed.
+        self.undone_at = -1
         self.waiting: deque[PendingSpan] = deque()
-        self.gone = 0  # spans in ``waiting`` that have expired and are not removed yet
-        self.out: PendingSpan | None = None  # the span that the handler has
-        self.retry_at: float | None = None  # the first message is not delivered again before this time
-        # These arguments of a deferred ``keep_assigned`` are applied when the handler is done with ``out``.
+        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        self.gone = 0
+        # These are the messages that the handler is working on.
+        self.out: PendingSpan | None = None
+        # After a failure, the first message is not retried before this time.
+        self.retry_at: float | None = None
+        # If the sender reassigns messages while the handler is running, the arguments of ``keep_assigned`` are saved
+        # here, and applied when the handler finishes.
         self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
         # Delivery pauses until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
@@ -785,7 +825,8 @@ class ReceivingAgent:
         self.slots = 0
         self.in_flight = 0
         self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
-        self._queues: list[OrderedDict[InboundSequence, None]] = []  # the same queues, highest priority first
+        # These are the same queues, highest priority first.
+        self._queues: list[OrderedDict[InboundSequence, None]] = []
 
     def queue_of(self, priority: int) -> OrderedDict[InboundSequence, None]:
         """The queue in which sequences of this priority wait, round-robin."""
@@ -819,13 +860,15 @@ def ended_text(attempts: int, allowed: int) -> str:
 
 
 ATTEMPTS: Final = 10
-RETRY: Final = Backoff(0.1, 60.0)  # exponential; half of each pause is jitter
+# Failed messages are retried with this exponential backoff. Half of each delay is random jitter.
+RETRY: Final = Backoff(0.1, 60.0)
 # After a failed commit, its messages are requested again only after this delay, because the disk may be full.
 UNDO_WAIT_S: Final = 1.0
-# A poison candidate's last attempt may take hours. It blocks candidates that have had no attempt only for this long.
+# A message that may have crashed a process (a poison candidate) has its last attempt in isolation. That attempt may
+# take hours, so it blocks the first attempts of other candidates only for this long.
 ISOLATION_S: Final = 5.0
-# After a restart, this many messages of each sequence have their attempt counted before delivery. The number exceeds
-# what the previous process can have delivered without committing the deletion.
+# After a restart, the attempts of each sequence's first messages are committed before delivery, in case one of them
+# caused the crash. This count exceeds what the previous process can have delivered without recording it.
 COUNTED_AT_START: Final = 4096
 
 
@@ -854,12 +897,15 @@ class DurableReceiver:
         self.sequences: dict[SequenceKey, InboundSequence] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
-        self._touched: dict[ReceivingAgent, None] = {}  # agents that may be able to take a span now
+        # These agents may be ready for another delivery, which ``settle`` checks.
+        self._touched: dict[ReceivingAgent, None] = {}
         self._serial = 0
-        self._expiring = 0  # live spans that have an expiry
-        # Maps each sequence that is running a poison candidate to whether this is the candidate's last attempt.
+        # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
+        self._expiring = 0
+        # These sequences are handling a message that may have crashed a process. True marks a last attempt.
         self._candidates: dict[InboundSequence, bool] = {}
-        self._blocked: dict[InboundSequence, None] = {}  # sequences that wait for those candidates to end
+        # These sequences wait for those attempts to finish, so that a crash can be blamed on one message.
+        self._blocked: dict[InboundSequence, None] = {}
         self._isolated_until = 0.0
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
@@ -875,12 +921,13 @@ class DurableReceiver:
         for key, last in lasts.items():
             self.sequences[key] = InboundSequence(key, last, self._agent(key.to_agent))
         effects: list[ReceiverEffect] = []
-        before: dict[SequenceKey, int] = {}  # messages of each sequence restored so far
+        # This counts the messages of each sequence restored so far.
+        before: dict[SequenceKey, int] = {}
         for span in spans:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A reassignable message waits for its sender's answer: another node may have made the dead letter.
+            # Do not dead-letter a reassignable message before its sender is asked: another node may have done so.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
                 continue
@@ -892,7 +939,7 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
-        """Add dead letters that are back in the journal. They come after the messages that their sequences have now."""
+        """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
             self._keep(self.sequences[span.sequence], PendingSpan(span, may_begin=False))
         return self.settle(now, [])
@@ -939,7 +986,7 @@ class DurableReceiver:
         return new
 
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
-        """The answers to a batch, from the results of ``first_new``. Call it after the new messages are committed."""
+        """Build a batch's acknowledgements and gap reports from the results of ``first_new``, after the commit."""
         acked: dict[SequenceKey, None] = {}
         gaps: dict[SequenceKey, None] = {}
         for key, new in checked:
@@ -987,7 +1034,7 @@ class DurableReceiver:
     # -- handlers ------------------------------------------------------------------------------------------------------
 
     def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
-        """Set how many spans the agent handles at once, or 0 if it has no handler. Delivered spans are unaffected."""
+        """Set an agent's concurrency limit, or 0 if it has no handler. Running handlers are not affected."""
         found = self._agent(agent)
         found.slots = slots
         self._touched[found] = None
@@ -1085,19 +1132,20 @@ class DurableReceiver:
         if state is None:
             return ()
         effects = self._cut(state, last, left, is_covered)
-        if state.out is not None:  # the rest of its span is cut when the handler gives it back
+        if state.out is not None:
+            # A handler is running, so filter the rest of its messages when it has finished.
             state.cut = last, left, is_covered
         state.suspended_until = None
         self.wake(state)
         return self.settle(now, effects)
 
     def waiting_spans(self, sequence: SequenceKey) -> Iterator[ReceivedSpan]:
-        """The spans of a sequence that no handler has, in order."""
+        """Yield a sequence's messages that are waiting for delivery, as ranges, in order."""
         if (state := self.sequences.get(sequence)) is not None:
             yield from (pending.span for pending in state.waiting if not pending.is_gone)
 
     def unended_spans(self, sequence: SequenceKey) -> list[ReceivedSpan]:
-        """All spans of a sequence that have not ended, in order."""
+        """Return a sequence's unfinished messages, including those being handled, as ranges, in order."""
         state = self.sequences.get(sequence)
         spans = list(self.waiting_spans(sequence))
         if state is not None and state.out is not None:
@@ -1105,7 +1153,11 @@ class DurableReceiver:
         return spans
 
     def blocked_after(self, now: float, sequence: SequenceKey, for_s: float) -> int | None:
-        """Return the number after which a poison candidate, or a backoff of at least ``for_s``, blocks a sequence."""
+        """Return the message number after which a sequence is blocked, or None if it is not blocked.
+
+        A sequence is blocked by a retry delay of at least ``for_s``, or while it waits for another message that is
+        suspected of crashing processes.
+        """
         state = self.sequences.get(sequence)
         if state is None or state.out is not None:
             return None
@@ -1132,7 +1184,7 @@ class DurableReceiver:
     def give_away(
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
-        """End waiting spans that this node has stored for other agents, and continue their suspended sequence."""
+        """Delete waiting messages that this node has reassigned to other agents, and resume their sequence."""
         state = self.sequences[sequence]
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
@@ -1140,14 +1192,14 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def unserved(self) -> list[int]:
-        """The agents that are not here, and for which messages wait."""
+        """Return the agents that have waiting messages, but no handler on this node."""
         return [agent_id for agent_id, agent in self._agents.items() if not agent.slots and agent.has_messages()]
 
     def is_served(self, agent_id: int) -> bool:
         return agent_id in self._agents and self._agents[agent_id].slots > 0
 
     def _cut_rest(self, sequence: InboundSequence) -> list[ReceiverEffect]:
-        """Apply a ``keep_assigned`` that was called while a handler had the sequence's span."""
+        """Drop the messages that the sender reassigned to other agents while the handler was running."""
         cut = sequence.cut
         sequence.cut = None
         return self._cut(sequence, *cut) if cut is not None else []
@@ -1187,7 +1239,7 @@ class DurableReceiver:
         return effects
 
     def last_ended(self, sequence: SequenceKey) -> int:
-        """The number up to which all stored messages of a sequence have ended."""
+        """Return the highest number up to which no stored message of a sequence needs further delivery."""
         state = self.sequences.get(sequence)
         if state is None:
             return 0
@@ -1219,7 +1271,8 @@ class DurableReceiver:
     def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
         sequence, pending = expired
         if pending.is_gone or pending.is_out:
-            return ()  # a span that is out is checked when it comes back
+            # Messages that are being handled are checked for expiry when their handler finishes.
+            return ()
         self._end(pending)
         sequence.drop(pending)
         self.wake(sequence)
@@ -1241,7 +1294,7 @@ class DurableReceiver:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
-        """Finish an input: fire the timers that are due, then deliver messages."""
+        """Fire the due timers, start all possible deliveries, and return ``effects`` with the new effects added."""
         timers = self.timers
         while timers and timers[0][0] <= now:
             _, _, action, argument = heappop(timers)
@@ -1255,7 +1308,8 @@ class DurableReceiver:
         while (sequence := agent.next()) is not None:
             pending = sequence.head()
             if pending is None or not self.can_deliver(sequence):
-                continue  # ``wake`` is called when that changes
+                # ``wake`` queues the sequence again when it has a message that can be delivered.
+                continue
             if pending.attempts >= self._attempts:
                 self._end(sequence.waiting.popleft())
                 self.wake(sequence)
@@ -1269,11 +1323,15 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            pending.may_begin = True  # Later attempts of this span are counted from now on.
+            # Only this attempt must be committed in advance. The span's remaining messages need not wait for that.
+            pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
-        """Whether a poison candidate may start now. If not, its sequence is blocked until others have ended."""
+        """Admit a message that may have crashed a process, or block its sequence and return False.
+
+        Such a message has its last attempt in isolation, so that another crash can be attributed to it.
+        """
         is_last = 0 < pending.attempts == self._attempts - 1
         # A last attempt starts only when no other candidate runs, so it is always the first entry.
         has_last = next(iter(self._candidates.values()), False)
@@ -1324,7 +1382,7 @@ class DurableReceiver:
             self._expiring -= 1
 
     def _delivered(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
-        """Find the sequence of a span that was delivered, and the rest of the span."""
+        """Return the sequence and the unfinished messages of a span that is being handled."""
         sequence = self.sequences.get(span.sequence)
         pending = sequence.out if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:
@@ -1332,7 +1390,7 @@ class DurableReceiver:
         return sequence, pending
 
     def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
-        """Take a sequence's span back from its handler. ``pending`` is the rest of the span, which is requeued."""
+        """End a sequence's current delivery, free its concurrency slot, and requeue the unfinished ``pending``."""
         if sequence.out is not None:
             sequence.out.is_out = False
             sequence.out = None

@@ -37,16 +37,22 @@ from zmesh.base.model import Encoding, is_number
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.messaging.protocol.progress import Progress as Progress
 
-FLAG_PROBE: Final = 1  # asks for an immediate acknowledgement
-FLAG_REWIND: Final = 2  # records are missing: send again from the number ``ack`` on
-FLAG_ACK_NOW: Final = 4  # the sender waits for the ack of these records
-FLAG_RESET: Final = 8  # The sender rejects ``receiver_session``, so the receiver must begin a new session.
+# PROBE asks for an immediate acknowledgement.
+FLAG_PROBE: Final = 1
+# REWIND reports missing records, and asks for a retransmission from the number ``ack``.
+FLAG_REWIND: Final = 2
+# ACK_NOW asks the receiver not to delay its acknowledgement, because the sender is waiting for it.
+FLAG_ACK_NOW: Final = 4
+# RESET rejects ``receiver_session``, so the receiver must begin a new session.
+FLAG_RESET: Final = 8
 KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
-_AgentId = Annotated[int, Meta(ge=0)]  # MessagePack itself limits it to 64 bits
-# This is added to the type of a sealed message. Only nodes whose record has ``has_policies`` understand it.
+# An agent id needs no upper bound here, because MessagePack limits integers to 64 bits.
+_AgentId = Annotated[int, Meta(ge=0)]
+# This offset is added to the type of an end-to-end encrypted message. Only nodes that announce ``has_policies`` know
+# it.
 SEALED: Final = 6
 _MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 _Priority = Annotated[int, Meta(ge=0, le=3)]
@@ -54,28 +60,44 @@ _Ttl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
 _Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
 TRACEPARENT_CHARS: Final = 55
 _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
-TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]  # such as "traceparent"
+# These are trace context headers, such as "traceparent".
+TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]
 
 
 class Kind(enum.IntEnum):
-    """The kind of the records in a record group."""
+    """The type of the records in a ``RecordGroup``.
+
+    Records that refer to a request, such as REPLY or CANCEL, have that request's number in ``correlations``.
+    """
 
     MESSAGE = 0
     REQUEST = 1
-    REPLY = 2  # ``correlations`` has the number of each record's request, here and in most kinds below
-    FAILURE = 3  # like REPLY; the payload is made by ``encode_failure``
-    DURABLE_BATCH = 4  # durable messages between nodes: the payload is a ``DurableBatch``, below
-    DURABLE_ACK = 5  # the outcome of durable messages: a ``DurableBatchAck``
-    CANCEL = 6  # the requester no longer waits for the answers to these requests
-    STREAM = 7  # a REQUEST for a stream of items; ``correlations`` has the offset at which each stream must begin
-    ITEM = 8  # one item of the answer to a STREAM; a REPLY or FAILURE ends the answer
-    PROGRESS = 9  # a handler is working on the request; the payload is empty, or made by ``encode_progress``
-    CREDIT = 10  # how many items of a STREAM may be sent; the payload is made by ``encode_credit``
-    WATCH = 11  # asks for PROGRESS while a handler works on the request; the payload is made by ``encode_watch``
-    CONTROL = 12  # control messages between nodes: the payload is a ``ControlMessage``
-    QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
-    TREE = 15  # broadcasts that nodes forward: see ``plumtree_codec.py``
-    STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
+    REPLY = 2
+    # Answers a request with an error (see ``encode_failure``).
+    FAILURE = 3
+    # These carry a ``DurableBatch`` of durable messages, and the ``DurableBatchAck`` that acknowledges it.
+    DURABLE_BATCH = 4
+    DURABLE_ACK = 5
+    # Tells the handler's node that the requester has stopped waiting.
+    CANCEL = 6
+    # Requests a stream of items. ``correlations`` has the offset at which each stream must begin.
+    STREAM = 7
+    # Carries one item of a stream. A REPLY or a FAILURE ends the stream.
+    ITEM = 8
+    # Reports that the handler is still working. The payload is empty, or is made by ``encode_progress``.
+    PROGRESS = 9
+    # Allows the handler to send more items of a stream (see ``encode_credit``).
+    CREDIT = 10
+    # Asks for periodic PROGRESS records as keepalives (see ``encode_watch``).
+    WATCH = 11
+    # Carries a ``ControlMessage`` from node to node.
+    CONTROL = 12
+    # Carries a message for one member of a queue group. The payload begins with the group's name, NUL, and the key.
+    QUEUED = 13
+    # Carries broadcasts that nodes forward along a tree (see ``plumtree_codec.py``).
+    TREE = 15
+    # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
+    STATE = 16
     # Published messages (``topic_codec.py``). They are sent only to nodes whose record has ``max_unicast_bytes``.
     UNICAST = 17
     # Messages between several pairs of agents (``split_interleaved``), for peers that announce ``takes_interleaved``.
@@ -83,21 +105,28 @@ class Kind(enum.IntEnum):
 
 
 class TopicControlKind(enum.IntEnum):
-    """The kinds of control messages between a publisher and a subscriber. Each comment begins with the sender."""
+    """The types of control messages between a publisher and a subscriber. ``position`` is a ``TopicControl`` field."""
 
-    SUBSCRIBED = 0  # publisher: the subscription is active, and the next message has the number ``position``
-    POSITION = 1  # subscriber: all messages below ``position`` have arrived
-    REPAIR = 2  # subscriber: the messages from ``position`` on are missing; send them again
-    TAIL = 3  # publisher: all messages below ``position`` are published; a POSITION answers
-    GONE = 4  # publisher: the messages below ``position`` that the subscriber lacks are no longer held
-    UNSUBSCRIBED = 5  # subscriber: do not wait for this node any longer
-    # subscriber: send the last ``position`` retained messages (here a count, not a number); a ``RetainedPage`` answers
+    # The publisher confirms the subscription. Its next message has the number ``position``.
+    SUBSCRIBED = 0
+    # The subscriber acknowledges all messages below ``position``.
+    POSITION = 1
+    # The subscriber asks for a retransmission, starting at ``position``.
+    REPAIR = 2
+    # The publisher has published all messages below ``position``. The subscriber answers with POSITION.
+    TAIL = 3
+    # The publisher can no longer retransmit the messages below ``position``.
+    GONE = 4
+    # The subscriber has left, so the publisher must stop waiting for it.
+    UNSUBSCRIBED = 5
+    # The subscriber asks for a ``RetainedPage`` with the latest retained messages. ``position`` is their count.
     REPLAY = 6
-    REPLAY_MORE = 7  # subscriber: send the retained messages from ``position`` on, which followed the last page
+    # The subscriber asks for the next page of retained messages, starting at ``position``.
+    REPLAY_MORE = 7
 
 
 class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A control message about a topic. ``incarnation`` is the publisher's."""
+    """A control message about a topic. ``incarnation`` identifies the publisher's process."""
 
     kind: TopicControlKind
     topic: _Topic
@@ -106,7 +135,7 @@ class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
-    """Consecutive records that differ only in their columns.
+    """A batch of consecutive records that share one header. Each list field has one entry per record.
 
     A large payload, or a chunk of one, is the frame's attachment. Then ``payloads`` is empty, ``part`` is
     ``(total_bytes, offset)``, and the frame has no other record group. ``ids`` and ``timestamps`` are None unless the
@@ -124,7 +153,8 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     ids: list[str] | None = None
     timestamps: list[_Timestamp] | None = None
     part: tuple[_Number, _Number] | None = None
-    encoding = Encoding.BYTES  # This is a field, and on the wire, only in ``EncodedRecordGroup``.
+    # This is only a class-level default. ``EncodedRecordGroup`` makes it a serialized field.
+    encoding = Encoding.BYTES
 
 
 class TracedRecordGroup(RecordGroup):
@@ -183,7 +213,8 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
     version: int
     sender_session: _Number
-    receiver_session: _Number  # 0 if the sender does not know the receiver's session yet
+    # This is 0 if the sender does not know the receiver's session yet.
+    receiver_session: _Number
     first: _Number
     ack: _Number
     limit: _Number
@@ -191,11 +222,12 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     flags: int
     record_groups: list[RecordGroup]
     controls: list[TopicControl] | None = None
-    repairs: list[bytes] | None = None  # encoded topic frames that are sent again, each after its topic's prefix
+    # These are retransmitted topic frames, each encoded and prefixed with its topic.
+    repairs: list[bytes] | None = None
 
 
 class BundleFrame(Frame):
-    """A frame with an age and a bundle. Nodes that do not support bundles read a plain ``Frame``.
+    """A frame with two optional fields, ``age_ms`` and ``bundle``. Older nodes read it as a plain ``Frame``.
 
     ``age_ms`` is the time since the frame was encoded, if it was delayed or resent. ``bundle`` lists the payload sizes
     of the first records, whose payloads are concatenated in the attachment. In a frame without records, an empty
@@ -224,11 +256,12 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     from_agent: _AgentId
     payloads: list[bytes]
     keys: list[str] | None = None
-    encoding = Encoding.BYTES  # This is a field, and on the wire, only in ``EncodedTopicRecordGroup``.
+    # This is only a class-level default. ``EncodedTopicRecordGroup`` makes it a serialized field.
+    encoding = Encoding.BYTES
 
 
 class TracedTopicRecordGroup(TopicRecordGroup):
-    """Like ``TracedRecordGroup``, for a topic."""
+    """A batch of published messages with trace headers, which older nodes ignore."""
 
     trace: TraceHeaders | None = None
 
@@ -240,18 +273,19 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """
 
     priority: _Priority = 1
-    # For HIGH and above, this is the first number of the topic's previous frame with at least this priority.
+    # HIGH and CRITICAL frames can overtake others. To keep them in order, this is the first message number of the
+    # topic's previous frame with at least the same priority.
     after: _Number = 0
 
 
 class EncodedTopicRecordGroup(RankedTopicRecordGroup):
-    """Like ``EncodedRecordGroup``, for a topic."""
+    """A batch of published messages that says how its payloads are encoded. Older nodes ignore the encoding."""
 
     encoding: Encoding = Encoding.BYTES
 
 
 class TopicFrame(msgspec.Struct, array_like=True, gc=False):
-    """A frame of the publish socket, without the topic before it."""
+    """A batch of published messages. On the publish socket, it follows a prefix that names the topic."""
 
     version: int
     incarnation: _Number
@@ -292,7 +326,8 @@ class _Failure(msgspec.Struct, array_like=True):
 
 
 class _DetailedFailure(_Failure):
-    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]  # the data of a function's declared error
+    # This is the serialized data of an error that the function declares.
+    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -309,21 +344,22 @@ _HAS_CORRELATIONS: Final = tuple(
     Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
     for kind in range(max(Kind) + 1)
 )
-_STREAM = Kind.STREAM  # looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11
+# These aliases speed up decoding: looking up an enum member costs 100 ns in CPython 3.11.
+_STREAM = Kind.STREAM
 _MESSAGE = Kind.MESSAGE
 _INTERLEAVED = Kind.INTERLEAVED
 ADDRESS_FIELDS: Final = 3  # An INTERLEAVED message's address is ``to_agent``, ``from_agent`` and ``message_type``.
 
 
 def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
-    """Return the same frame with a bundle."""
+    """Return a copy of the frame that lists the ``sizes`` of the payloads concatenated in its attachment."""
     bundled = BundleFrame(*msgspec.structs.astuple(frame))
     bundled.bundle = sizes
     return bundled
 
 
 def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
-    """Return the same frame, which has no records, with the optional formats that this node accepts."""
+    """Return a copy of a frame without records, which also announces the optional formats that this node accepts."""
     announcing = FeatureFrame(*msgspec.structs.astuple(frame))
     announcing.bundle = [] if takes_bundles else None
     announcing.takes_interleaved = True
@@ -440,7 +476,8 @@ def _check_correlations(record_group: RecordGroup) -> None:
         )
     if record_group.kind is _INTERLEAVED:
         _check_interleaved(record_group, correlations)
-    elif len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
+    elif len(correlations) != (len(record_group.payloads) or 1):
+        # A group without payloads counts as one record, whose payload is the frame's attachment.
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
@@ -575,25 +612,30 @@ class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
 
 
 class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """Asks a node for its knowledge of the message with this id. The answer has the same ``ticket``."""
+    """Asks a node for the delivery status of a message. ``ticket`` is a request id, which the answer echoes."""
 
     ticket: _Number
     message_id: _MessageId
 
 
 class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """A node's knowledge of a message: its state, and the cause if it failed. ``when_ms`` is 0 if unknown."""
+    """Answers ``AskMessageReport`` with the message's state, and the cause if it failed.
+
+    ``when_ms`` is 0 if unknown.
+    """
 
     ticket: _Number
     state: _ShortText
     cause: _ShortText
     when_ms: _Timestamp
     detail: _Detail
-    trace_id: _ShortText = ""  # the message's OpenTelemetry trace, if known
+    # This is the id of the message's OpenTelemetry trace, if it is known.
+    trace_id: _ShortText = ""
 
 
-MAX_REFUSALS: Final = 100  # the limit for each list of refusals in a report
-MAX_POLICIES: Final = 64  # the limit for the policy history in a report
+# These limit the length of each list of refusals, and of the policy history, in a ``PolicyReport``.
+MAX_REFUSALS: Final = 100
+MAX_POLICIES: Final = 64
 
 
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -602,7 +644,8 @@ class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     ticket: _Number
     # Earlier versions ignore the following fields, and the fields after ``refusals`` in the next two messages.
     wants_history: bool = False
-    wanted: _Number = 0  # the number of a policy in the history
+    # If this is not 0, the answer should include the policy with this number.
+    wanted: _Number = 0
 
 
 _Refusals = Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
@@ -615,14 +658,16 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     ticket: _Number
     number: _Number
     refusals: _Refusals = []
-    would_refuse: _Refusals = []  # acts that were allowed, and that the dry-run policy would refuse
-    would_allow: _Refusals = []  # acts that were refused, and that the dry-run policy would allow
+    # These list the actions for which the dry-run policy would decide differently from the enforced policy.
+    would_refuse: _Refusals = []
+    would_allow: _Refusals = []
     history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
-    wanted: bytes = b""  # the requested policy, in its signed form
+    # This is the requested policy, in its signed form.
+    wanted: bytes = b""
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """A departing node's report of the acts that policy ``number`` has refused its machine, with their counts."""
+    """Hands over a departing node's counts of the actions that policy ``number`` has denied to its machine."""
 
     number: _Number
     refusals: _OwnRefusals
@@ -652,7 +697,8 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     ticket: _Number
     node_id: _NodeName
-    # A signed reset of a log, applied first (``zmesh/security/auditing/reset.py``). Earlier versions ignore it.
+    # This is an optional signed reset of the audit log (``zmesh/security/auditing/reset.py``), which the receiver
+    # applies before it answers. Earlier versions ignore it.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
@@ -664,14 +710,15 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    refusal: _Detail | None = None  # why the reset was rejected; "" if it was accepted, None if no reset was seen
+    # This says why the audit log's reset was rejected. It is "" if it was accepted, and None if there was no reset.
+    refusal: _Detail | None = None
 
 
 MAX_REPORTED: Final = 100  # Each list in a report is limited, so that the report fits in one record.
 
 
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks a node for its activity. Only for nodes whose record has ``supports_activity``."""
+    """Asks a node for its statistics and problems. It is sent only to nodes that announce ``supports_activity``."""
 
     ticket: _Number
 
@@ -683,7 +730,8 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     numbers: Annotated[dict[_ShortText, _Number], Meta(max_length=256)]
     # Each histogram consists of its total in microseconds, and its bucket counts.
     durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
-    sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]  # records since the session began
+    # This counts the records sent to each peer since its session began.
+    sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]
     # For each agent: the messages received, and how many of them are waiting or being handled.
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
     # Each problem has a kind, a start time, a source and a reason. Earlier versions send no problems, which gives None.
@@ -694,7 +742,8 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
 
-MAX_REPORTED_MEMBERS: Final = 1024  # memberships in one control message
+# One ``MembersReport`` lists at most this many group memberships.
+MAX_REPORTED_MEMBERS: Final = 1024
 
 
 class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -715,7 +764,7 @@ class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     """Answers ``AskMembers``, in several parts if the list is long. Each later change is reported the same way."""
 
     members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
-    is_last: bool = True  # whether this is the last part of the answer
+    is_last: bool = True
 
 
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
@@ -734,7 +783,8 @@ class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16
 
     ticket: _Number
     left: Annotated[dict[_ShortText, _Number], Meta(max_length=16)]
-    refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""  # why the node refuses
+    # If the node has refused the request, this is the reason.
+    refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
 
 
 class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -789,7 +839,7 @@ _Digest = Annotated[int, Meta(ge=0)]
 
 
 class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
-    """Asks which of the authority's decisions a node has."""
+    """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
 
     ticket: _Number
 
@@ -799,12 +849,13 @@ class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
     ticket: _Number
     digest: _Digest
-    stored: _Digest  # 0 if the file cannot be read
+    # This digest is 0 if the node cannot read its file of rulings.
+    stored: _Digest
     cannot_store: bool = False  # The node's last attempt to store its rulings has failed.
 
 
 class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
-    """Asks an issuer for its inventory, from the entry with this index on."""
+    """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
 
     ticket: _Number
     first: _Number
@@ -824,7 +875,10 @@ class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
-    """``from_agent`` can use ``slots`` more slots of ``agent``, and returns ``unused`` ones (docs/spec/14)."""
+    """Asks ``agent`` for ``slots`` more concurrency slots for ``from_agent``, and gives back ``unused`` slots.
+
+    The protocol is described in docs/spec/14.
+    """
 
     agent: _AgentId
     from_agent: _AgentId
@@ -851,7 +905,8 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     revision: _Number
     keys: _Number
     voters: tuple[str, ...]
-    outgoing: tuple[str, ...]  # the voters before a change that is not finished
+    # During a membership change (joint consensus), these are the voters of the old configuration.
+    outgoing: tuple[str, ...]
     has_leader: bool
 
 
@@ -870,22 +925,25 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     refusal: _Detail = ""
 
 
-SUPPORTS_HISTORY: Final = "supports_history"  # a key in ``ActivityReport.numbers``
+# A node announces that it answers ``AskHistory`` by including this key in ``ActivityReport.numbers``.
+SUPPORTS_HISTORY: Final = "supports_history"
 
 
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
 
     ticket: _Number
-    epoch: _Number  # the epoch of the last report, or 0 if there was none
-    after: _Number  # the last revision in the reports of that epoch
+    # These fields say where to resume: the last ``HistoryReport.epoch`` (or 0), and the highest revision received.
+    epoch: _Number
+    after: _Number
 
 
 class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
     ticket: _Number
-    epoch: _Number  # identifies the node's process
+    # The epoch identifies the node's process, because revisions start again after a restart.
+    epoch: _Number
     now_ms: _Timestamp
     records: list[MinuteRecord]
     has_more: bool
@@ -994,7 +1052,8 @@ def decode_control(data: bytes) -> ControlMessage:
 # process that has numbered a message.
 
 JOURNAL_ID_BYTES: Final = 16
-MAX_DURABLE_BATCH: Final = 4096  # the limit for the messages in a batch, and for each list in an acknowledgement
+# This is the limit for the messages in a batch, and for each list in an acknowledgement.
+MAX_DURABLE_BATCH: Final = 4096
 MAX_ERROR_CHARS: Final = 4096
 
 _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
@@ -1007,20 +1066,23 @@ class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     to_agent: _AgentId
     priority: _Priority
     number: _SequenceNumber
-    after: _Number  # number of the previous message of its sequence that was not given up; 0 if there is none
+    # This is the number of the sequence's previous message that the sender still stores, or 0. It reveals gaps.
+    after: _Number
     from_agent: _AgentId
     message_type: _MessageType
-    timestamp: _Timestamp  # ms since the epoch, by the sender's clock
+    # The timestamp is in milliseconds since the epoch, on the sender's clock.
+    timestamp: _Timestamp
     ttl_ms: _Ttl
     message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
     payload: bytes
     # Earlier versions ignore the following fields, here and in ``DurableBatchAck``.
-    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the group to which the message was published
+    # This is the group to which the message was published, if any.
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
     is_reassignable: bool = False  # The sender keeps the message until it is handled, and may reassign it.
 
 
 class TracedDurableRecord(DurableRecord, frozen=True):
-    """Like ``TracedRecordGroup``, for a durable message."""
+    """A durable message with trace headers, which older nodes ignore."""
 
     trace: TraceHeaders | None = None
 
@@ -1032,12 +1094,18 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     """Options that apply to the messages of a batch from index ``at`` up to the next options."""
 
     at: _Number
-    producer_id: _Number  # the process that numbered the messages, or 0 if unknown
-    oldest: _Number  # the sender has no message of their sequence below this number
-    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""  # the capability or queue, if reassignable
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # each message's earlier attempts at other agents
-    is_poison_candidate: bool = False  # A node was lost while it had these messages.
-    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose work items the sender has taken over
+    # This identifies the process that numbered the messages, or 0 if unknown.
+    producer_id: _Number
+    # This is the lowest message number of the sequence that the sender may still have.
+    oldest: _Number
+    # For messages that may be reassigned, this is the capability or queue group to which they were sent.
+    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
+    # Each message has already had this many delivery attempts at other agents.
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
+    # If true, a node was lost while it had these messages, so they may crash their handler's process.
+    is_poison_candidate: bool = False
+    # If the sender has taken these messages over from another node, this is that node's name.
+    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
     encoding: Encoding = Encoding.BYTES
 
 
@@ -1072,7 +1140,8 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
     spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    may_defer_outcomes: bool = False  # Probably nobody waits for the outcomes, so they may join a later ack.
+    # If true, probably nobody waits for the outcomes, so the receiver may report them with a later acknowledgement.
+    may_defer_outcomes: bool = False
 
 
 class _ReceivedDurableBatch(DurableBatch, frozen=True):
@@ -1095,20 +1164,22 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: _SequenceNumber
     outcome: Annotated[str, Meta(max_length=40)]
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
-    producer_id: _Number = 0  # the process that numbered the messages
+    # This identifies the process that numbered the messages.
+    producer_id: _Number = 0
     # A count above 1 is sent only to nodes with ``supports_durable_spans``.
     count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1
 
 
 class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The messages of a sequence from ``first`` to ``last`` that were numbered by one producer."""
+    """A range of messages, from ``first`` to ``last``, that the sending process ``producer_id`` has numbered."""
 
     to_agent: _AgentId
     priority: _Priority
     producer_id: _Number
     first: _Number
     last: _Number
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # used only in ``DurableBatchAck.attempts``
+    # This field is used only in ``DurableBatchAck.attempts``.
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
 
 
 class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1121,7 +1192,7 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # The producer ids that the sender remembers, each with its last number. Other messages are not covered.
+    # The update applies only to messages from these sending processes, given as (producer id, last message number).
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1136,7 +1207,7 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # All messages of these sequences up to ``last`` have ended.
+    # The receiver has finished with all messages of these sequences up to ``last``.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # Asks for the state of these sequences. A sender answers with ``assignments``, and a receiver with ``ended``.
     asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
@@ -1239,7 +1310,7 @@ _retained_decoder = LateDecoder(RetainedPage)
 
 
 def encode_retained(topic: bytes, page: RetainedPage) -> bytes:
-    """Encode a page of the group with this topic."""
+    """Encode a page of retained messages, prefixed with the name of its group."""
     return RETAINED + topic[1:] + encode(page)
 
 

@@ -41,15 +41,15 @@ class RequestOptions(TypedDict, total=False):
     """How the payload is encoded. The handler finds it in ``message.encoding``."""
 
     idempotent: bool
-    """The handler may run twice: if the agent of a capability is lost, or its node is late with its acknowledgement,
-    another one is asked."""
+    """Whether the handler may safely run twice. If so, a request to a capability is sent to another agent when the
+    first agent is lost, or when its node does not acknowledge the request in time."""
 
     hedge_after_s: float
     """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
 
     idle_timeout_s: float
-    """Fail after this long without an answer, progress, or a keepalive. The handler's node sends keepalives by
-    itself while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
+    """Fail after this long without an answer, progress, or a keepalive. The handler's node sends keepalives
+    automatically while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
 
     on_progress: OnProgress
     """Called with a ``zmesh.Progress`` for each ``message.progress`` of the handler."""
@@ -113,7 +113,10 @@ class Requester:
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
     ) -> None:
-        """``outbox_to`` returns the outbox to a live agent, and registers ``routes`` for invalidation."""
+        """Create a requester. ``outbox_to(agent_id)`` returns the outbox for sending to a live agent.
+
+        That callback also arranges for the cache ``routes`` to be cleared when the mesh changes.
+        """
         self.agent_id = agent_id
         # Routes are cached by agent, settings and ttl, until the mesh changes.
         self.routes: dict[tuple[int, RequestSettings, int], Route] = {}
@@ -254,7 +257,8 @@ class Requester:
         self, to: Capability, data: bytes, settings: RequestSettings, timeout_s: float, on_progress: OnProgress | None
     ) -> AgentMessage:
         """Send a request to any agent with a capability. If that agent closes before starting on it, try another."""
-        if not self.routes:  # A closed agent has no routes.
+        if not self.routes:
+            # Closing an agent clears its routes, so this check is needed only when there are none.
             self._check_open()
         router = self.router
         clock = self.requests.clock

@@ -30,10 +30,12 @@ from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
 WINDOW: Final = 20  # Losses are counted over this many heartbeats.
-MIN_WINDOW: Final = 10  # with fewer heartbeats, losses are not measured
+# The loss rate counts as 0 until this many heartbeats have been counted.
+MIN_WINDOW: Final = 10
 RECENT: Final = 8  # If two of this many latest heartbeats were lost, the detector waits longer.
-LOSSY_SHARE: Final = 0.5  # at or above this share of lost heartbeats, the neighbour is accused as lossy
-# This number means that no heartbeat was counted yet. Its successor is no valid number either, since polls use -1.
+# A neighbour that loses at least this fraction of its heartbeats is reported to the leaders as lossy.
+LOSSY_SHARE: Final = 0.5
+# This placeholder means that no heartbeat has been counted. It is -3 so that the next number differs from a poll's -1.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -77,24 +79,32 @@ class Neighbour:
         self.kind: NodeKind | None = None
         self.watch = Watch.UNDECIDED
         self.timings = timings
-        self.counts_losses = True  # The neighbour sends this node every numbered heartbeat, so a gap is a loss.
-        self.monitored_until = FOREVER  # The neighbour is monitored until it is heard at or after this time.
-        self.poll_at = now  # the earliest time for the next poll, or ``FOREVER`` for no polls
+        # If true, the neighbour sends this node all its numbered heartbeats, so a skipped number is a loss.
+        self.counts_losses = True
+        # Silence counts as a sign of failure until a message arrives at or after this time.
+        self.monitored_until = FOREVER
+        # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
+        self.poll_at = now
         self.used_until = -FOREVER  # More data-plane traffic before this time marks the neighbour as in use.
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
-        self.asked_by: tuple[str, ...] = ()  # the leaders that wait to hear whether the neighbour answers
-        self.alerted_at = -FOREVER  # when another observer last reported the neighbour as silent
+        # These leaders have asked whether the neighbour is alive, and are told when it responds.
+        self.asked_by: tuple[str, ...] = ()
+        # This is when another observer last reported the neighbour as silent.
+        self.alerted_at = -FOREVER
         self.heard_at = now
-        self.older_heard_at = -FOREVER  # when a process with the same name and a lower incarnation was last heard
+        # This is when a message last came from a process with the same name but a lower incarnation number.
+        self.older_heard_at = -FOREVER
         self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
         self.is_reported = False  # A SUSPECTED event has been emitted.
         self.is_accused = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.is_disconnected = False  # A connection has closed, and no message has arrived since.
         self.has_hung_up = False  # The closed connection was incoming. This is valid only while ``is_disconnected``.
-        self.ask_at = FOREVER  # when to probe the neighbour's port again
+        # This is when to probe the neighbour's port again.
+        self.ask_at = FOREVER
         self.is_lossy = False
-        # A heartbeat with this digest of rulings needs no action. The value -1 matches no digest.
+        # If a heartbeat has this digest of the authority's rulings (such as revocations), none need to be exchanged.
+        # The value -1 matches no digest.
         self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
@@ -121,7 +131,7 @@ class Neighbour:
 
     @property
     def seems_gone(self) -> bool:
-        """Whether there is a sign of failure that a busy process does not give.
+        """Whether the neighbour shows a sign of failure that cannot be explained by a busy process.
 
         A closed connection counts although the port is open: a port forwarder or another process may be answering.
         """
@@ -147,8 +157,9 @@ class Neighbour:
 
     def reset_loss_count(self) -> None:
         """Reset the count of lost heartbeats."""
-        self.first = self.number = NONE_YET  # numbers of the first heartbeat counted, and of the latest
-        self.lost: tuple[int, ...] = ()  # numbers of the latest lost heartbeats
+        # These are the sequence numbers of the first heartbeat, the latest heartbeat, and the recently lost ones.
+        self.first = self.number = NONE_YET
+        self.lost: tuple[int, ...] = ()
 
     def count(self, number: int) -> None:
         """Count a numbered heartbeat. If no number was skipped, the caller may just set ``number`` instead."""
@@ -185,7 +196,8 @@ class Neighbour:
         return self.seen >= MIN_WINDOW and self.lost_share < LOSSY_SHARE
 
 
-SOUND_SHARE: Final = 0.25  # at or below this share of lost heartbeats, the accusation of being lossy is withdrawn
+# A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
+SOUND_SHARE: Final = 0.25
 MAX_LOCAL_HEALTH: Final = 4
 # With fewer neighbours than this, a silent majority does not imply that this node's own network is down.
 MIN_FOR_MAJORITY: Final = 4
@@ -214,12 +226,15 @@ class FailureDetector:
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
         self.local_timings = local_timings(state.settings, state.view)
-        self.contacts: tuple[Contact, ...] = ()  # the neighbours that get every heartbeat
-        self.all_contacts: tuple[Contact, ...] = ()  # ``contacts``, plus the neighbours that get slow heartbeats
-        self.lacks_records = False  # ``plan`` must be called when records arrive
+        # ``contacts`` are sent every heartbeat. ``all_contacts`` adds the neighbours that get them at a slower rate.
+        self.contacts: tuple[Contact, ...] = ()
+        self.all_contacts: tuple[Contact, ...] = ()
+        # If true, a neighbour's node record is missing, and ``plan`` must be called again when it arrives.
+        self.lacks_records = False
         # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
         self.local_health = 0
-        self.steady_since = FOREVER  # since when most neighbours have been heard
+        # At least half of the neighbours have been responsive since this time.
+        self.steady_since = FOREVER
         self.due = FOREVER
 
     def get(self, node_id: str) -> Neighbour | None:
@@ -236,7 +251,7 @@ class FailureDetector:
         return settings.near if self.state.view.is_small_mesh else settings.wide
 
     def follow(self) -> None:
-        """Watch the neighbours that the new view assigns to this node."""
+        """Update the set of monitored neighbours after the membership view has changed."""
         state = self.state
         before = self._neighbours
         neighbours = {}
@@ -259,7 +274,7 @@ class FailureDetector:
         self.plan()
 
     def plan(self) -> None:
-        """Decide how each neighbour is observed, based on the records that have arrived."""
+        """Choose a ``Watch`` for each neighbour: fast heartbeats, slow heartbeats, only a connection, or nothing."""
         state = self.state
         is_sparse = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
@@ -294,7 +309,8 @@ class FailureDetector:
         needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
         has_heartbeats = watch in HEARTBEATS
         if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
-            neighbour.heard_at = now  # The neighbour had no reason to send anything lately.
+            # Restart the silence timer, because the neighbour was not expected to send at this rate until now.
+            neighbour.heard_at = now
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
         else:
@@ -375,7 +391,7 @@ class FailureDetector:
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
         """Poll and probe a neighbour immediately, because a connection with it has closed."""
         neighbour = self._neighbours.get(node_id)
-        # A connection to any other neighbour was closed only because it was idle.
+        # If the neighbour is neither kept connected nor monitored, its connection was closed only for being idle.
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
             self._ask_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
@@ -383,7 +399,9 @@ class FailureDetector:
     def _ask_until_heard(self, neighbour: Neighbour) -> None:
         if not neighbour.is_disconnected:
             neighbour.has_hung_up = False
-        if self._is_busy(neighbour):  # the last probe counts until the next one has an outcome
+        if self._is_busy(neighbour):
+            # Keep the last port probe's result until the new probe finishes, so that the neighbour still counts as
+            # busy.
             neighbour.is_disconnected = True
             self.ask(neighbour)
         elif not neighbour.is_disconnected and not neighbour.is_accused:
@@ -393,7 +411,7 @@ class FailureDetector:
             self.ask(neighbour)
 
     def check(self, neighbour: Neighbour) -> None:
-        """Monitor a neighbour until it is heard. Unless it was heard just now, it counts as overdue, and is polled."""
+        """Start monitoring a neighbour until it responds. It is polled at once, unless it has just sent a message."""
         if not neighbour.is_monitored:
             now = self.state.now
             neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
@@ -408,10 +426,11 @@ class FailureDetector:
             self.check(neighbour)
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
-        """Handle a leader's question about a neighbour that was not heard lately."""
+        """Check whether a neighbour is alive, on behalf of a leader that has asked about it."""
         may_be_busy = self.state.now < self._busy_until(neighbour)
         if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
-            self.ask(neighbour)  # only a new probe may refute, because the machine may have failed since the last one
+            # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
+            self.ask(neighbour)
         if neighbour.watch is Watch.FAST or neighbour.is_suspect:
             self.shorten_timeout(neighbour.alive.node_id)
         else:  # The neighbour was not expected to send regularly, so its silence proves nothing.
@@ -437,7 +456,7 @@ class FailureDetector:
                     neighbour.ask_at = self.state.now + self.timings.suspect_after_s
 
     def _busy_until(self, neighbour: Neighbour) -> float:
-        """Until when the neighbour's busy limit excuses its silence, provided that its port accepts."""
+        """Return the time until which a silent neighbour with an open port counts as busy, instead of failed."""
         limit_s = self.state.busy_limit_of(neighbour.alive.node_id)
         return neighbour.heard_at + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
 
@@ -446,7 +465,7 @@ class FailureDetector:
         return is_frozen and self.state.now < self._busy_until(neighbour)
 
     def has_heard_from(self, node_id: str) -> bool:
-        """Whether the neighbour was heard within about one interval, and nothing contradicts that."""
+        """Whether the neighbour was heard from within about one heartbeat interval, and shows no sign of failure."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
             return False
@@ -483,7 +502,7 @@ class FailureDetector:
                 neighbour.ask_at = self.state.now + neighbour.poll_after_s
 
     def shorten_timeout(self, node_id: str) -> None:
-        """Give a neighbour less time, because a leader asks about it and this node does not hear it either."""
+        """Shorten a silent neighbour's timeout, because a leader's question shows that others also suspect it."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
@@ -507,7 +526,10 @@ class FailureDetector:
         self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
-        """Once per own heartbeat: reduce ``local_health`` if all neighbours are heard, and check for losses."""
+        """Update ``local_health``, and check for lost heartbeats.
+
+        Call this after each heartbeat that this node sends.
+        """
         quiet_due = self._quiet_due()
         silent = self._count_silent() if quiet_due is None else 0
         if silent == 0 and self.local_health:
@@ -516,7 +538,7 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        # In a small view one accuser may be enough for a removal, and losses do not justify that.
+        # Ignore packet loss in a small mesh, where a single accusation may be enough to remove a node.
         if not self.state.view.is_small_mesh:
             self.check_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
@@ -546,7 +568,7 @@ class FailureDetector:
         return sum(1 for each in silent if not self._is_busy(each))
 
     def _timeout_factor(self, silent: int) -> float:
-        """The factor for the timeouts, which grows with the signs that this node itself is at fault."""
+        """Return the multiplier for all timeouts, which grows with the evidence that this node itself is faulty."""
         factor = 1.0 + 0.25 * self.local_health
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
             factor *= 2.0
@@ -591,7 +613,7 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Make this node's clients poll a suspect, and the other servers too, unless they were just alerted."""
+        """Ask this node's clients and the other servers to poll a suspect. Recently alerted servers are skipped."""
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
             return
@@ -606,7 +628,7 @@ class FailureDetector:
     def _report_suspected(self, neighbour: Neighbour) -> None:
         """Report that the member is suspected.
 
-        In a wide view only accused members are reported: heartbeats are rare there, and a lost one means little.
+        In a large mesh, only accused members are reported: heartbeats are rare there, and a lost one means little.
         """
         if not neighbour.is_reported:
             neighbour.is_reported = True
@@ -626,7 +648,7 @@ class FailureDetector:
             self._proposals.accuse(neighbour.alive, reason)
 
     def _refuted(self, neighbour: Neighbour) -> None:
-        """Reset a neighbour that has announced a new ``life`` number, which voids all accusations against it."""
+        """Clear all suspicion of a neighbour that has refuted it, by announcing a higher ``life`` number."""
         if neighbour.is_accused and not neighbour.is_lossy:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
@@ -641,7 +663,8 @@ class FailureDetector:
         """Accuse the neighbours that lose too many heartbeats, and withdraw that when they recover."""
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * len(lossy) > len(self._neighbours):
-            return  # most neighbours lose heartbeats, so the cause is this node's own network
+            # Most neighbours lose heartbeats, so the cause is this node's own network.
+            return
         for neighbour in self._neighbours.values():
             if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:
                 neighbour.is_lossy = neighbour.is_accused = False

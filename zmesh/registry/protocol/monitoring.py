@@ -16,23 +16,28 @@ from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import Alive, relays_of
 from zmesh.registry.protocol.view import NodeKind, View, ring_positions
 
-# In a wide view, all neighbours remain observers, because a removal needs three of them. Eight local neighbours that
-# send a heartbeat every third interval cost about as much as the two ring neighbours in a small view.
+# In a large mesh, all neighbours exchange heartbeats, because removing a node takes three accusers. Neighbours on the
+# same machine send only every third heartbeat, so eight of them cost about as much as the two in a small mesh.
 WIDE_LOCAL_INTERVALS: Final = 3
 
 
 class Watch(enum.Enum):
     """How a node observes one of its neighbours."""
 
-    FAST = enum.auto()  # heartbeats in each interval
-    SLOW = enum.auto()  # heartbeats at ``local_timings``, for a neighbour on the same machine
-    CONNECTED = enum.auto()  # no heartbeats, but an open connection, whose end is noticed
-    NONE = enum.auto()  # no connection, unless the two nodes have other traffic
-    UNDECIDED = enum.auto()  # The neighbour's record has not arrived. The neighbour is polled if that takes long.
+    # The nodes exchange heartbeats at the normal rate.
+    FAST = enum.auto()
+    # The nodes share a machine, and exchange heartbeats at the lower rate of ``local_timings``.
+    SLOW = enum.auto()
+    # The nodes send no heartbeats, but keep a connection open, and notice when it closes.
+    CONNECTED = enum.auto()
+    # The nodes are not connected, unless they have other traffic.
+    NONE = enum.auto()
+    # The neighbour's record has not arrived. The neighbour is polled if that takes long.
+    UNDECIDED = enum.auto()
 
 
 def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
-    """The timings between two processes of one machine, where silence can only mean that one of them is frozen."""
+    """Return the heartbeat timings for two processes on one machine, where silence can only mean a frozen process."""
     wide = settings.wide
     if view.is_small_mesh:
         return wide
@@ -41,7 +46,7 @@ def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
 
 
 def plan_watches(view: View, own: Alive, own_kind: NodeKind, kinds: Mapping[str, NodeKind | None]) -> dict[str, Watch]:
-    """How this node observes each neighbour. ``kinds`` has all neighbours, with None for a missing record."""
+    """Choose a ``Watch`` for each neighbour in ``kinds``. A kind is None until that node's record has arrived."""
     if own_kind is NodeKind.EARLIER:
         return dict.fromkeys(kinds, Watch.FAST)
     if not view.is_small_mesh:
@@ -70,13 +75,14 @@ def _watch_in_wide_view(own: Alive, other: Alive, kind: NodeKind | None) -> Watc
 
 
 class _Machines:
-    """The members of a small view, by machine. The oldest server of a machine is its *delegate*."""
+    """Groups a small mesh by machine. Each machine's oldest server, its *delegate*, monitors other machines."""
 
     def __init__(self, members: Mapping[str, Alive], kinds: Mapping[str, NodeKind | None]) -> None:
         servers = [members[name] for name, kind in kinds.items() if kind is NodeKind.SERVER]
         clients = [members[name] for name, kind in kinds.items() if kind is NodeKind.CLIENT]
         has_others = any(kind is not NodeKind.CLIENT for kind in kinds.values())
-        if not has_others:  # the clients must observe each other
+        if not has_others:
+            # A mesh of only clients has no server to monitor them, so they monitor each other.
             servers = clients
             clients = []
         self._clients = {alive.node_id for alive in clients}
@@ -101,7 +107,7 @@ class _Machines:
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 
     def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
-        """One server observes a client, if possible on its own machine.
+        """Return the ``Watch`` between a client and ``other``. One server, preferably local, monitors each client.
 
         The client also connects to the delegates of other machines, which shows whether it needs a relay.
         """

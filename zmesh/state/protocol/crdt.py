@@ -39,7 +39,8 @@ MAX_SUM: Final = (1 << 63) - 1  # One replica's part of a counter must fit in a 
 MAX_KEY_CHARS: Final = 512
 # A value holds up to 1 MiB of user data, its writer's name, and the versions that the writer had seen.
 MAX_VALUE_BYTES: Final = (1024 + 128) * 1024
-MAX_REPLICA_ID_CHARS: Final = 104  # a node's name, "~", and 8 more characters
+# A replica id consists of a node's name, "~", and 8 more characters.
+MAX_REPLICA_ID_CHARS: Final = 104
 
 # -- items, in memory, on disks and on the wire: their limits are checked when they are decoded ------------------------
 
@@ -49,7 +50,8 @@ _Positive = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Sum = Annotated[int, Meta(ge=-MAX_SUM, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
 _ReplicaId = Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
-VectorClock = dict[_ReplicaId, _Positive]  # maps each replica to the counter of its last write that was seen
+# A vector clock maps each replica to the counter of its last write that was seen.
+VectorClock = dict[_ReplicaId, _Positive]
 
 
 class ItemKind(enum.IntEnum):
@@ -73,14 +75,17 @@ class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
 
 
 class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
-    """The result of one write. It never changes once its dot has been sent to another node."""
+    """The result of one write, whose unique id is ``dot``. An item never changes once another node may have seen it."""
 
     dot: Dot
     kind: ItemKind
-    name: _Bytes  # a set's element or a map's field, and empty for other kinds
+    # This is the set element or the map field. It is empty for other kinds.
+    name: _Bytes
     value: _Bytes | _Sum  # Only counters store a number.
-    stamp: Count  # hybrid logical time
-    expires_ms: Count  # ms since the epoch, or 0 for never
+    # This is the time of the write, on the hybrid logical clock.
+    stamp: Count
+    # The expiry time is in milliseconds since the epoch. With 0, the item never expires.
+    expires_ms: Count
     # A versioned value stores 1 + the highest version that it replaces. A counter stores the dot counter of the first
     # write in its sum.
     version: Count
@@ -90,25 +95,27 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
         return not self.expires_ms or now_ms < self.expires_ms
 
 
-Items = Mapping[Dot, CrdtItem]  # the items of one key
+# The items of one key, indexed by the ids (dots) of the writes that created them.
+Items = Mapping[Dot, CrdtItem]
 
 
 class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
-    """Changes of one key. It says nothing about dots that it does not name."""
+    """The changes to one key. Items that are listed as neither added nor removed are unaffected."""
 
     key: Key
     added: tuple[CrdtItem, ...]
-    # These dots have no item. They include the dots of the removals themselves, since a removal is a write too.
+    # These are the write ids (dots) of the removed items, and of the removals themselves, which are writes too.
     removed: tuple[Dot, ...]
 
 
-Delta: TypeAlias = tuple[KeyDelta, ...]  # the changes to one shard
+# A delta holds the changes to one shard.
+Delta: TypeAlias = tuple[KeyDelta, ...]
 
 
 # -- a shard -----------------------------------------------------------------------------------------------------------
 
 NO_ITEMS: Final[Items] = MappingProxyType({})
-# After a disk rollback, the dot counter skips this far ahead: more writes than a process can have left unsent.
+# After a disk rollback, the write counter skips this far ahead, so that the ids of lost writes are never reused.
 LEAP: Final = 1 << 20
 SHORT_BYTES: Final = 24  # A longer item name is hashed in its row key.
 
@@ -139,15 +146,19 @@ class Commit(NamedTuple):
     """The data to write to the disk in one transaction."""
 
     rows: tuple[ItemRow, ...]
-    context: CausalContext  # the whole shard's context, which callers must not modify
-    last_counter: int  # must be kept when the shard is dropped
+    # This is the set of all writes that the shard has seen. Callers must not modify it.
+    context: CausalContext
+    # This replica's write counter must be kept even if the shard is dropped, so that no write id is reused.
+    last_counter: int
 
 
 class Committed(NamedTuple):
     """The result of a commit: data that may now be sent to other nodes."""
 
-    delta: Delta  # this replica's own writes
-    follow_ups: tuple[Any, ...]  # the objects that were passed to ``after_commit``
+    # These are this replica's own writes.
+    delta: Delta
+    # These are the objects that were passed to ``after_commit``.
+    follow_ups: tuple[Any, ...]
 
 
 class Shard:
@@ -169,16 +180,22 @@ class Shard:
         self.committed_context = CausalContext()  # This object is replaced, never modified.
         self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
-        self.followers: dict[str, list[PartChanges]] = {}  # the change trackers of each key
-        self._sums: dict[str, int] = {}  # amounts added to counters since the last commit began
-        self._sums_before: dict[str, int] = {}  # this replica's earlier sums of the same counters
-        self._frozen_counter = last_counter  # Dots up to this counter may be on disk, and must not be amended.
-        self.was_rolled_back = False  # the disk has lost writes of this replica that others know
+        # These are the trackers that ``follow`` has created, by key.
+        self.followers: dict[str, list[PartChanges]] = {}
+        # Counter increments accumulate in ``_sums`` until the next read or commit. ``_sums_before`` has this replica's
+        # earlier contribution to each of those counters, for the overflow check.
+        self._sums: dict[str, int] = {}
+        self._sums_before: dict[str, int] = {}
+        # Writes up to this counter may already be on disk, so they must no longer be changed in place.
+        self._frozen_counter = last_counter
+        # This becomes true if other nodes know writes of this replica that its own disk has lost.
+        self.was_rolled_back = False
         self._changes = ChangeLog()
         self._committing: ChangeLog | None = None
         self._committing_delta: Delta = ()
         self._committing_context = self.committed_context
-        self._expiries: list[tuple[int, str, Dot]] = []  # a heap
+        # This is a heap of (expiry time, key, dot).
+        self._expiries: list[tuple[int, str, Dot]] = []
 
     def restore(self, context: CausalContext, rows: Iterable[tuple[str, Iterable[CrdtItem]]]) -> None:
         """Load the disk's contents: a context, and the items by key."""
@@ -194,7 +211,7 @@ class Shard:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def items(self, key: str) -> Items:
-        """The present items of a key. Must not be changed."""
+        """Return the current items of a key, including uncommitted writes. The caller must not modify the result."""
         if key in self._sums:
             self._add_up(key)
         key_items = self._keys.get(key)
@@ -223,7 +240,7 @@ class Shard:
         return list(self._keys)
 
     def committed_items(self, key: str) -> Items:
-        """The items of a key that other nodes may know."""
+        """Return a key's items as of the last commit. Only these items may be sent to other nodes."""
         key_items = self._keys.get(key)
         logs = [log.keys[key] for log in (self._changes, self._committing) if log is not None and key in log.keys]
         if not logs:
@@ -269,7 +286,7 @@ class Shard:
         version: int = 0,
         clock: tuple[Dot, ...] = (),
     ) -> CrdtItem:
-        """Write an item under a new dot. It replaces the items of the dots ``replaced``."""
+        """Write an item with a new write id (dot), and remove the items whose ids are in ``replaced``."""
         key_items = self._items_of(key)
         changes = self._changes.of(key)
         for dot in replaced:
@@ -280,7 +297,7 @@ class Shard:
         return item
 
     def remove(self, key: str, dots: Iterable[Dot]) -> None:
-        """Remove local items. That uses a dot too, so that a node that has seen all dots knows of the removal."""
+        """Remove items. The removal gets its own write id (dot), so that other replicas can detect having missed it."""
         key_items = self._items_of(key)
         changes = self._changes.of(key)
         is_any = False
@@ -294,7 +311,7 @@ class Shard:
         self._tidy(key, key_items)
 
     def discard(self, key: str, kind: ItemKind, name: bytes) -> None:
-        """Remove an element of a set, or a field of a map, as far as it has been seen here."""
+        """Remove an element of a set, or a field of a map. Concurrent additions on other replicas survive."""
         self.remove(key, [item.dot for item in self._items_of(key).alike(kind, name)])
 
     def delete(self, key: str) -> None:
@@ -302,7 +319,7 @@ class Shard:
         self.remove(key, list(self.items(key)))
 
     def expire(self, now_ms: int) -> list[str]:
-        """Remove expired items, and return the changed keys. Every copy does this itself, so no dot is used."""
+        """Remove expired items, and return the changed keys. Every replica does so, so this needs no write id."""
         keys: dict[str, None] = {}
         while self._expiries and self._expiries[0][0] <= now_ms:
             _, key, dot = heappop(self._expiries)
@@ -352,7 +369,7 @@ class Shard:
             self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
-        """Skip past ``counter`` if another node knows dots of this replica that this node has lost."""
+        """Advance the write counter past ``counter``, if another node has seen writes that this replica has lost."""
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
             self.was_rolled_back = True
@@ -383,7 +400,7 @@ class Shard:
         return not (self._sums or self._changes or self._committing)
 
     def begin_commit(self) -> Commit | None:
-        """The data to write now; None if there is none, or a commit is running."""
+        """Start a commit, and return the data to write. Returns None if nothing has changed, or a commit is running."""
         if self._committing is not None:
             return None
         for key in list(self._sums):
@@ -404,7 +421,7 @@ class Shard:
             self._changes.of(key).cells[item.kind, item.name] = None
 
     def _own_delta(self, log: ChangeLog) -> Delta:
-        """This replica's own writes, with the present state of their items."""
+        """Build the delta of the writes in ``log`` that this replica has made itself, for sending to other nodes."""
         delta = []
         for key, changes in log.keys.items():
             own = [dot for dot in changes.added if dot.replica_id == self.replica_id]
@@ -418,7 +435,7 @@ class Shard:
         return ItemRow(key, kind, name, tuple(key_items.alike(kind, name)) if key_items is not None else ())
 
     def committed(self) -> Committed:
-        """End a commit that is on the disk."""
+        """Finish a successful commit, and return the data that may now be sent to other nodes."""
         log = self._committing
         self._committing = None
         check(log is not None, "a commit was reported as finished, but had not been started")
@@ -431,7 +448,7 @@ class Shard:
         return Committed(self._committing_delta, tuple(log.follow_ups))
 
     def failed(self) -> None:
-        """End a commit that may not be on the disk: its changes go into the next one, and none of them is amended."""
+        """Finish a failed commit. Its changes may have reached the disk, so the next commit repeats them unaltered."""
         log = self._committing
         self._committing = None
         check(log is not None, "a commit was reported as failed, but had not been started")
@@ -492,13 +509,13 @@ class Shard:
         return dot
 
     def _own_sums(self, key: str) -> list[CrdtItem]:
-        """This replica's earlier sums: one item, or several if its copy was dropped in between."""
+        """Return this replica's contributions to a counter: one item, or several if it has dropped the shard before."""
         key_items = self._keys.get(key)
         counted = key_items.alike(ItemKind.COUNTER, b"") if key_items is not None else ()
         return [item for item in counted if item.dot.replica_id == self.replica_id]
 
     def _add_up(self, key: str) -> None:
-        """Turn the counted amount into an item that includes this replica's earlier sums."""
+        """Store a counter's pending increments in one item, together with this replica's earlier contributions."""
         amount = self._sums.pop(key)
         key_items = self._items_of(key)
         own = self._own_sums(key)
@@ -516,7 +533,8 @@ def _sum_of(counted: Iterable[CrdtItem]) -> int:
     return sum(item.value for item in counted if isinstance(item.value, int))
 
 
-MAX_FOLLOWED: Final = 10_000  # A follower with more unread changes than this must read everything again.
+# ``PartChanges`` tracks at most this many unread changes. Beyond that, its reader must reread the whole set or map.
+MAX_FOLLOWED: Final = 10_000
 FEW: Final = 8  # Up to this many items, a linear search is faster than an index.
 
 
@@ -527,7 +545,8 @@ class KeyItems:
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        # By kind and name. Most names have one dot, which is stored bare: a dict would double the size of a set.
+        # This maps a kind and a name to dots. A single dot is stored directly, since a dict would double a set's
+        # memory.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
@@ -596,17 +615,19 @@ class KeyChanges:
 
     def __init__(self) -> None:
         self.added: dict[Dot, None] = {}
-        self.removed: dict[Dot, CrdtItem | None] = {}  # maps each dot to its removed item, if it had an item
+        # This maps each dot to its removed item, if it had an item.
+        self.removed: dict[Dot, CrdtItem | None] = {}
         # These dots of ``removed`` were removed locally, so this replica must send them to the other nodes.
         self.own_removals: dict[Dot, None] = {}
-        self.cells: dict[tuple[ItemKind, bytes], None] = {}  # the kind and name of each changed row
+        # These are the disk rows that the commit must write, as (kind, name).
+        self.cells: dict[tuple[ItemKind, bytes], None] = {}
 
     def add(self, item: CrdtItem) -> None:
         self.added[item.dot] = None
         self.cells[item.kind, item.name] = None
 
     def drop(self, dot: Dot, item: CrdtItem | None, *, is_own: bool) -> None:
-        """Record a removed item; None if there was none."""
+        """Record the removal of ``dot``. ``item`` is the removed item, or None if this replica did not have it."""
         if item is not None:
             self.cells[item.kind, item.name] = None
         is_new = dot in self.added
@@ -633,7 +654,7 @@ class KeyChanges:
 
 
 class ChangeLog:
-    """All changes for one commit, and the follow-ups to return with it."""
+    """The changes that one commit will write, and the objects that ``Shard.after_commit`` has attached to it."""
 
     __slots__ = ("follow_ups", "has_new_context", "keys")
 
@@ -661,12 +682,13 @@ class ChangeLog:
 
 # -- which writes have been seen ---------------------------------------------------------------------------------------
 
-Span = tuple[int, int]  # the first and the last counter
+# An inclusive range of write counters, as (first, last).
+Span = tuple[int, int]
 BEYOND: Final = 1 << 64
 
 
 class CausalContext:
-    """A set of dots: a version vector, and a cloud of dots that arrived before their predecessors.
+    """The set of writes (dots) that a replica has seen: a version vector, plus a *cloud* of out-of-order writes.
 
     The cloud consists of spans. A long transfer brings dots in any order, and a gap costs two numbers, however wide it
     is.
@@ -676,7 +698,7 @@ class CausalContext:
 
     def __init__(self, vector: Mapping[str, int] | None = None, cloud: Mapping[str, Iterable[Span]] | None = None):
         self.vector: dict[str, int] = dict(vector or {})  # Each replica's writes up to this counter were all seen.
-        # Each replica's spans are sorted, and none touches another or the vector.
+        # These are the counter ranges seen beyond ``vector``. They are sorted, and adjacent ranges are always merged.
         self.cloud: dict[str, list[Span]] = {}
         for replica_id, spans in (cloud or {}).items():
             self._set_cloud(replica_id, _union((), spans))
@@ -759,12 +781,15 @@ class CausalContext:
         return copied
 
     def shortened(self, spans: int) -> CausalContext:
-        """Return this context, without its cloud if that exceeds ``spans`` spans. Reporting fewer dots is safe."""
+        """Return this context, or only its version vector if it has more than ``spans`` out-of-order ranges.
+
+        Reporting fewer writes than have been seen is safe.
+        """
         is_short = sum(map(len, self.cloud.values())) <= spans
         return self if is_short else CausalContext(self.vector)
 
     def _set_cloud(self, replica_id: str, spans: list[Span]) -> None:
-        """Replace the replica's spans; those that are adjacent to the vector's entry become part of it."""
+        """Set a replica's out-of-order counter ranges, and merge those without a gap into the version vector."""
         last = self.vector.get(replica_id, 0)
         done = 0
         while done < len(spans) and spans[done][0] <= last + 1:
@@ -798,7 +823,7 @@ def _has_span(spans: list[Span] | tuple[()], first: int, last: int) -> bool:
 
 
 def _insert(spans: list[Span], counter: int) -> None:
-    """Add to the spans in place: a union would cost the whole list for each item of a transfer."""
+    """Add a counter to sorted ranges in place. ``_union`` would rebuild the whole list for each received item."""
     at = bisect_right(spans, (counter, BEYOND))
     if at and spans[at - 1][1] >= counter:
         return
@@ -824,7 +849,8 @@ def _union(some: Iterable[Span], others: Iterable[Span]) -> list[Span]:
 # -- hashes, by which two copies find their differences ----------------------------------------------------------------
 
 SUM_BITS: Final = (1 << 64) - 1
-PERSON: Final = b"zmesh dot"  # separates these hashes from all others
+# This BLAKE2 personalization string separates these hashes from all other uses of BLAKE2.
+PERSON: Final = b"zmesh dot"
 
 
 def _hash_key(key: str) -> bytes:
@@ -859,8 +885,10 @@ class BucketHashes:
 
     def __init__(self) -> None:
         self._buckets = [0] * BUCKETS
-        self._keys: list[dict[str, int]] = [{} for _ in range(BUCKETS)]  # each bucket's keys, with their item counts
-        self._waiting: dict[tuple[str, Dot], int] = {}  # items to add (1) or subtract (-1)
+        # These are each bucket's keys, with their item counts.
+        self._keys: list[dict[str, int]] = [{} for _ in range(BUCKETS)]
+        # These items have not been hashed yet. The value is 1 for an added item, and -1 for a removed item.
+        self._waiting: dict[tuple[str, Dot], int] = {}
 
     def update(self, key: str, added: Iterable[Dot], removed: Iterable[Dot]) -> None:
         waiting = self._waiting
@@ -1012,7 +1040,7 @@ def put_versioned(
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
-    # A clock covers all earlier dots of a replica id, but several writers may share that id.
+    # The new clock must not cover the siblings that are kept, which other writers may have made on the same replica.
     for dot in kept:
         if covers(clock, dot) and not _is_seen(dot, present):
             clock[dot.replica_id] = dot.counter - 1
@@ -1044,7 +1072,7 @@ MAX_SKEW_MS: Final = 60_000  # Two clocks of a mesh may differ by this much, and
 
 
 def milliseconds_of(stamp: int) -> int:
-    """The wall clock's part of a stamp."""
+    """Return the wall-clock part of a hybrid timestamp, in milliseconds since the epoch."""
     return stamp >> COUNTER_BITS
 
 
@@ -1063,7 +1091,7 @@ class HybridClock:
         self._max_skew_ms = max_skew_ms
 
     def tick(self, wall_ms: int) -> int:
-        """The stamp of a write: higher than those of all earlier writes, and than every stamp seen."""
+        """Return a timestamp for a new write, which is higher than all that this clock has issued or observed."""
         self.last = max(self.last + 1, wall_ms << COUNTER_BITS)
         return self.last
 

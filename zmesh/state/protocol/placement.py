@@ -20,9 +20,11 @@ from msgspec import Struct
 from zmesh.state.protocol.crdt import SHARDS
 
 REPLICAS: Final = 3
-MIN_NODES: Final = 2  # a majority of ``REPLICAS``
+# This is a majority of ``REPLICAS``.
+MIN_NODES: Final = 2
 
-MachineIds = Mapping[str, str]  # maps each node to its ``NodeRecord.machine``
+# This maps each node to its ``NodeRecord.machine``.
+MachineIds = Mapping[str, str]
 
 
 class PlacementCandidate(NamedTuple):
@@ -33,7 +35,7 @@ class PlacementCandidate(NamedTuple):
 
 
 class Epoch(NamedTuple):
-    """The nodes that hold the shards. ``before`` are the previous replicas, while shards are moving from them."""
+    """One numbered version of the list of nodes that store shards. ``before`` is the old list, while shards move."""
 
     number: int
     nodes: tuple[PlacementCandidate, ...]
@@ -43,13 +45,15 @@ class Epoch(NamedTuple):
 class EpochPlannerSettings(Struct, frozen=True):
     """How long to wait before shards move, so that a short absence moves nothing."""
 
-    settle_s: float = 2.0  # how long a node must be up before it gets shards
-    gone_s: float = 10.0  # how long a node must be gone before others replace it: a restart moves nothing
+    # A node must be up for this long before it gets shards.
+    settle_s: float = 2.0
+    # A node must be down for this long before it is replaced, so that a restart moves no shards.
+    gone_s: float = 10.0
     min_nodes: int = MIN_NODES  # Shards move off departing nodes immediately only if this many nodes remain.
 
 
 class EpochPlanner:
-    """Plans the next epoch. One node of the mesh does so at a time; the Raft store puts epochs in order."""
+    """Decides when the set of nodes that store shards (the epoch) must change. One node runs the planner at a time."""
 
     def __init__(self, settings: EpochPlannerSettings) -> None:
         self._settings = settings
@@ -67,7 +71,7 @@ class EpochPlanner:
         excluded_nodes: Container[str] = (),
         machine_ids: MachineIds = MappingProxyType({}),
     ) -> Epoch | None:
-        """The next epoch if one is due, else None.
+        """Return the next epoch if the placement must change now, or else None.
 
         ``up`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
         last epoch in which it had all its shards. Nodes in ``excluded_nodes`` may no longer hold shards: they are
@@ -99,7 +103,8 @@ class EpochPlanner:
         self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in candidates}
         staying = [candidates[node] for node in named if node in candidates and node not in leaving]
         is_shrinking = len(staying) < len(named)
-        if len(staying) < self._settings.min_nodes:  # there is no time for new nodes to settle
+        if len(staying) < self._settings.min_nodes:
+            # Too few replicas would remain, so also use new nodes that have not been up for ``settle_s`` yet.
             staying = [candidate for node, candidate in candidates.items() if node not in leaving]
         if (
             is_shrinking
@@ -140,7 +145,7 @@ def one_per_machine(
     chosen = _first_of_each_machine(ranked, machine_ids)
     located = [each for each in ranked if each.node in machine_ids]
     if len(_first_of_each_machine(located, machine_ids)) < MIN_NODES:
-        # On a single computer only processes fail, and those with the same machine name tend to end together.
+        # All nodes share one computer, so spread by machine name: processes with the same name tend to exit together.
         chosen = _first_of_each_machine(ranked, {})
         if len(chosen) < REPLICAS:
             chosen = ranked
@@ -177,7 +182,8 @@ class Placement:
     def __init__(self, candidates: Iterable[PlacementCandidate] = (), replica_count: int = REPLICAS) -> None:
         self._replica_count = replica_count
         self._zones: dict[str, str] = {}
-        self._scores: dict[str, tuple[bytes, ...]] = {}  # by node: its score for each shard
+        # This maps each node to its rendezvous hash for each shard.
+        self._scores: dict[str, tuple[bytes, ...]] = {}
         self._replicas: list[tuple[str, ...]] = [()] * SHARDS
         self.move_to(candidates)
 
@@ -213,7 +219,7 @@ class Placement:
         return self._replicas[shard] != before
 
     def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
-        """Choose the best node of each zone, in rounds, until there are enough."""
+        """Choose a shard's replicas. Each round takes the highest-scoring remaining node of every zone."""
         chosen: dict[str, None] = {}
         while len(chosen) < self._replica_count:
             best: dict[str, tuple[bytes, str]] = {}
@@ -288,7 +294,8 @@ class QuorumTally:
         return all(sum(map(counts, group)) >= majority(group) for group in self._groups)
 
 
-Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]  # for each shard, its previous and its present replicas
+# For each shard, this lists its previous replicas and its new replicas.
+Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]
 
 
 class MoveProgress:
@@ -305,7 +312,8 @@ class MoveProgress:
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
         self._epoch = epoch
-        self._missing: dict[int, dict[str, None]] = {}  # the old replicas that each shard has not synchronised with
+        # For each shard, these are the old replicas whose data this node has not received yet.
+        self._missing: dict[int, dict[str, None]] = {}
         self._needed: dict[int, int] = {}
         for shard, (before, now) in enumerate(moves):
             if own not in now or not before:

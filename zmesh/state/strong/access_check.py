@@ -37,9 +37,10 @@ from zmesh.state.protocol.kv_store import (
 )
 from zmesh.state.strong.voters import VOTERS_PREFIX
 
-WORK: Final = "~work/"  # the key prefix of singletons, periodic work and keyed agents
+# This is the key prefix of singletons, periodic work and keyed agents.
+WORK: Final = "~work/"
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
-# These names follow "~work/NAME/" in the table of keyed agents: the whole table, and its two parts.
+# The placement table of keyed agents is stored under "~work/NAME/" followed by one of these names. "" is all of it.
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
 # These names follow "~job/NAME/data/TOKEN/" in the keys of a job's data.
@@ -63,7 +64,7 @@ class StrongAccessCheck:
     """
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
-        """``own`` is this node's name. ``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
+        """Create the check for the node named ``own``. ``keys_of(lease)`` returns the keys attached to a lease."""
         self._own = own
         self._access = access
         self._keys_of = keys_of
@@ -91,7 +92,7 @@ class StrongAccessCheck:
         return None if None in verdicts else True
 
     def _misnames_caller(self, node_id: str, message: StrongMessage) -> bool:
-        """Whether a request stores the arguments of a job under the name of another node."""
+        """Whether a request forges a job's caller, by storing the job's arguments under another node's name."""
         if not isinstance(message, SubmitCommands) or self._access.enforced is None:
             return False
         for command in (decode(data) for data in message.commands if JOBS.encode() in data):
@@ -120,7 +121,7 @@ class StrongAccessCheck:
         return all(self._access.may(node_id, *need) is not False for need in held)
 
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
-        """Yield the needs that must be checked against the policy, which is all but two kinds.
+        """Yield each required permission once, except for two cases that need no policy check.
 
         A host of keyed agents may read their table, as their callers do. And a node that may replicate state is not
         checked for ``PLACING``: a dry-run policy would report a write that the node would not attempt if that policy
@@ -136,7 +137,7 @@ class StrongAccessCheck:
                 yield need
 
     def explain(self, node_id: str, message: StrongMessage) -> str:
-        """The reason for a refusal: the first grant that is missing."""
+        """Explain why a request was refused, usually by naming the first missing permission."""
         for put in self._to_seal(message):
             if not self._access.may_hold(put.key, put.value):
                 return explain_unsealed(put.key)
@@ -147,7 +148,7 @@ class StrongAccessCheck:
         return self._access.explain(node_id, *missing)
 
     def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
-        """The writes of a request, if a policy requires any values to be sealed."""
+        """Yield a request's writes that must be checked for encryption, if any policy requires encrypted values."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
             for command in map(decode, message.commands):
@@ -171,13 +172,14 @@ class StrongAccessCheck:
         inner = command.command if isinstance(command, SessionCommand) else command
         if isinstance(inner, Txn):
             yield from needs_of(inner)
-        elif isinstance(inner, RevokeLease):  # ending another node's lease releases its locks
+        elif isinstance(inner, RevokeLease):
+            # Revoking a lease deletes its keys and releases its locks, so it needs write access to all of them.
             for key in self._keys_of(inner.lease):
                 yield from _need(Act.WRITE, key)
 
 
 def puts_of(txn: Txn) -> Iterator[Put]:
-    """The writes of a transaction to users' keys, in either branch. A first chunk stands for its whole value."""
+    """Yield a transaction's writes to user keys, in both branches. For a chunked value, yield its first chunk."""
     for operation in (*txn.then, *txn.else_):
         if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
             yield operation
@@ -186,7 +188,7 @@ def puts_of(txn: Txn) -> Iterator[Put]:
 
 
 def needs_of(txn: Txn) -> Iterator[Need]:
-    """The permissions that a transaction needs. Reading back what it has just written needs none."""
+    """Yield the permissions that a transaction needs. Reading a key that it has just written needs no permission."""
     yield from _needs_of_operations(txn.compares)
     yield from _needs_of_operations(txn.then)
     yield from _needs_of_operations(txn.else_)
@@ -212,11 +214,12 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
-    """The permission for one key or prefix. A prefix needs all keys below its last dot or slash."""
+    """Yield the permission needed to access a key. A prefix needs access to all keys below its last dot or slash."""
     if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
         yield from _need_of_job(act, key, None)
         return
-    if is_prefix and key and (JOBS.startswith(key) or key.startswith(JOBS)):  # the jobs of several functions
+    if is_prefix and key and (JOBS.startswith(key) or key.startswith(JOBS)):
+        # This prefix can match the jobs of several functions, so it needs permission to read everything.
         yield Act.READ, ANYTHING
         return
     for locks in LOCKS:
@@ -247,7 +250,8 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     permission to serve it. ``value`` is the value of a put without a lease, and otherwise None.
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
-    if not name:  # This key is in the list of functions. Reading is free, because the registry has the names too.
+    if not name:
+        # This key is in the list of functions. Any node may read it, because the registry also shows their names.
         if act is Act.WRITE:
             yield Act.ASK if value == b"" else Act.OFFER, remainder or ANYTHING
         return

@@ -1,4 +1,4 @@
-"""``ReplicaHost``: runs the replicas of this home directory whose locks this node holds, and routes their messages."""
+"""``ReplicaHost`` runs the machine's Raft replicas whose file locks this process holds, and routes their messages."""
 
 from __future__ import annotations
 
@@ -36,28 +36,34 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 
 logger = logging.getLogger("zmesh.strong")
 
-PRECEDENCE_S: Final = 1.0  # A free replica is left for a better host to take for this long.
-ASK_AGAIN: Final = Backoff(4.0, 60.0)  # the backoff between pings of a better host that does not respond
-OFFER_AGAIN: Final = Backoff(4.0, 3600.0)  # the backoff between releases that the better host does not take up
+# A node waits this long before it takes an unhosted replica, if a better-ranked node could take it instead.
+PRECEDENCE_S: Final = 1.0
+# Before a handover, the better-ranked node is pinged. ``ASK_AGAIN`` is the backoff if it does not respond, and
+# ``OFFER_AGAIN`` is the backoff if it responds but then does not take the released replica.
+ASK_AGAIN: Final = Backoff(4.0, 60.0)
+OFFER_AGAIN: Final = Backoff(4.0, 3600.0)
 # After this long without a leader, all replicas of the home directory start, because the known voters may be outdated.
 LEADERLESS_S: Final = 3.0
 LOCKED_S: Final = 8.0  # A process is reported if it holds a replica's lock for this long without running the replica.
-REOPEN_S: Final = 2.0  # the interval between attempts to open another node's file
-HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another member to take over
+# A replica file that could not be opened is retried at this interval.
+REOPEN_S: Final = 2.0
+# A leader that is stopping waits this long for another member to take over.
+HAND_OVER_S: Final = 0.5
 
 
 @dataclass
 class _Offer:
-    """The attempts to hand a replica to one better host."""
+    """The retry state for handing a replica over to one better-ranked node."""
 
-    incarnation: int  # the better host's incarnation
+    # This identifies that node's process. The backoff is reset when the node restarts.
+    incarnation: int
     next_at: float = 0.0
     ask_again_s: float = 0.0
     offer_again_s: float = 0.0
 
 
 class HostedReplica:
-    """A member whose lock this node holds. Its file may not exist yet."""
+    """A Raft member whose file lock this node holds. The replica's file may not exist yet."""
 
     def __init__(self, name: str, storage: ReplicaStorage, server: StrongServer, lifecycle: ReplicaLifecycle) -> None:
         self.name = name
@@ -102,8 +108,10 @@ class ReplicaHost:
     ) -> None:
         """``changed`` is called when a replica has started or stopped. ``responds`` pings a node's event loop."""
         self.hosted: dict[str, HostedReplica] = {}
-        self.is_waiting = False  # whether this host waits for a lock, a file, or the time to start more replicas
-        self.damaged: dict[str, None] = {}  # the members that have asked this leader to remove them from the group
+        # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
+        self.is_waiting = False
+        # These members have damaged files, and have asked this leader to remove them from the group.
+        self.damaged: dict[str, None] = {}
         self._settings = settings
         self._own = settings.own
         self._channel = channel
@@ -117,15 +125,21 @@ class ReplicaHost:
         self._responds = responds
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
-        self._hosts: Mapping[str, tuple[str, ...]] = {}  # the hosts of all members at the last ``_notify_of_moves``
-        self._home: Mapping[str, ReplicaStorage] = {}  # the storage of each node of this home directory
-        self._stored: list[str] = []  # the nodes in ``_home`` that have replica files
-        self._scanned_for: object = None  # the nodes and hosts at the last scan of the directory
-        self._free_since: dict[str, float] = {}  # since when each needed member has had no host
+        # This is the last known placement, which ``_notify_of_moves`` compares with the current placement.
+        self._hosts: Mapping[str, tuple[str, ...]] = {}
+        # These fields cache ``_scan`` of the home directory: each node's storage, the nodes that have replica files,
+        # and the state of the mesh for which the scan is valid.
+        self._home: Mapping[str, ReplicaStorage] = {}
+        self._stored: list[str] = []
+        self._scanned_for: object = None
+        # This maps each replica that should run, but has no host, to the time when that was first noticed.
+        self._free_since: dict[str, float] = {}
         self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (member, better host).
-        self._locked_out: dict[str, ReplicaStorage] = {}  # members whose lock another process had at the last attempt
+        # Another process held the locks of these members at the last attempt to take them.
+        self._locked_out: dict[str, ReplicaStorage] = {}
         self._releasing: dict[str, asyncio.Task[None]] = {}
-        self._foreign: dict[str, None] = {}  # members of another group, which are left alone
+        # These replicas belong to a different Raft group, so this node never starts them again.
+        self._foreign: dict[str, None] = {}
         self._leaderless_since = inf
         self._reopen_at = 0.0
         self._is_leaving = False
@@ -157,7 +171,7 @@ class ReplicaHost:
             self._resume(self._own)
 
     def take(self, name: str) -> HostedReplica | None:
-        """Lock a member of this home directory, without opening its file. None if this node cannot have it."""
+        """Acquire a Raft member's file lock, without opening its file. Returns None if that is not possible."""
         if name in self.hosted:
             return self.hosted[name]
         self._locked_out.pop(name, None)
@@ -193,7 +207,8 @@ class ReplicaHost:
         """Lock the member that is to create the group. If its node exited before doing so, act on its behalf."""
         if name in self.hosted:
             return self.hosted[name]
-        if name == self._own:  # an existing replica may have been released for a better host
+        if name == self._own:
+            # If the replica already exists, do not take it back: it may have been released for a better-ranked node.
             return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
         placement = self.placement
@@ -263,7 +278,7 @@ class ReplicaHost:
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            # The version reveals a replica that a record listed only between two scans.
+            # The record's version also changes if the node ran a replica only briefly, between two scans.
             (name, record.incarnation, record.version)
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
@@ -342,7 +357,8 @@ class ReplicaHost:
         name = hosted.name
         if name == self._own:
             return False
-        if hosted.lifecycle.is_vacant:  # the owner needs the lock to join the group again
+        if hosted.lifecycle.is_vacant:
+            # Release the lock, because the node after which the member is named needs it to rejoin the group.
             return True
         if self._is_of_another_group(hosted):
             self._foreign[name] = None
@@ -382,7 +398,7 @@ class ReplicaHost:
             self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
 
     def _retire_superseded(self, placement: ReplicaPlacement) -> None:
-        """Stop the replicas that a recovery has left behind, before they can elect a leader among themselves."""
+        """Stop the replicas of a Raft group that a recovery has replaced, before they can elect their own leader."""
         for record in placement.recovered:
             for hosted in list(self.hosted.values()):
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
@@ -491,7 +507,8 @@ class ReplicaHost:
         may_join = self._access.may_replicate_state(self._own)
         storage = self._settings.storage
         if hosted is None and message.receiver == self._own and may_join and storage and not storage.exists():
-            hosted = self.take(self._own)  # the leader adds this node, which has no file yet
+            # The leader is adding this node to the group, so it has no replica file yet.
+            hosted = self.take(self._own)
         if hosted is None or not (may_join or hosted.lifecycle.has_file):
             return
         if not self._may_speak(node_id, message.sender, hosted):
@@ -542,7 +559,7 @@ class ReplicaHost:
     # -- other members' processes --------------------------------------------------------------------------------------
 
     def node_changed(self, node_id: str) -> None:
-        """Handle the end of a session with a node, which may be a new process."""
+        """Tell the local replicas that the session with a node has ended, so the node may have restarted."""
         for member in self.placement.members_on(node_id) if self.hosted else ():
             for hosted in self.hosted.values():
                 hosted.lifecycle.peer_changed(member)

@@ -1,4 +1,4 @@
-"""Which node runs which replica, and which should (docs/design/10-shared-state.md).
+"""Tracks which node runs each Raft replica, and ranks the nodes that could (docs/design/10-shared-state.md).
 
 A member of the Raft group is a set of files, named after the node in whose directory they were created: its *owner*.
 Any node of that home directory can be its *host*, and lists the member in its record while it runs the replica.
@@ -32,7 +32,7 @@ class ReplicaPlacement:
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
-        # Maps each member to its host. A member has two hosts while the record of its previous host is stale.
+        # This maps each Raft member to the node that runs it. After a move, the old host may briefly be listed too.
         self.hosts: dict[str, tuple[str, ...]] = {}
         for record in self.nodes.values():
             for member in _replicas_of(record):
@@ -42,7 +42,7 @@ class ReplicaPlacement:
         self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
-        """Return the nodes that get a member's messages: its hosts, or its owner if no node lists the member."""
+        """Return the nodes that run a Raft member. If none does, return the node after which the member is named."""
         return self.hosts.get(member) or (member,)
 
     def host_of(self, member: str) -> str:
@@ -57,7 +57,7 @@ class ReplicaPlacement:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
     def member_records(self) -> Sequence[NodeRecord]:
-        """For each running replica, the record of its host under the member's name.
+        """Return the node record of each running replica's host, with the Raft member's name as its ``node_id``.
 
         After a recovery, these are only the members of the latest group: a former voter that returns has outdated keys.
         """
@@ -85,7 +85,7 @@ class ReplicaPlacement:
         """Rank a node as the host of a member; lower is better. A replica does not move between equal ranks."""
         is_dedicated = is_store_node(record.node_id)
         return (
-            # Earlier versions send Raft messages only to owners.
+            # Earlier versions can reach a Raft member only on the node after which it is named.
             self.has_earlier_versions and record.node_id != member,
             machine_of(record.node_id) != machine_of(member),
             # A dedicated store process that needs a relay ranks worse: the firewall may be open only for the main node.
@@ -104,7 +104,7 @@ class ReplicaPlacement:
     def candidates(
         self, voters: Container[str], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
     ) -> list[NodeRecord]:
-        """One of the ``possible_members`` for each machine: a second replica on the same disk protects nothing.
+        """Choose one possible Raft member per machine, because a second replica on the same disk adds no safety.
 
         Nodes of earlier versions cannot take over replicas, so all of them are candidates, as are the nodes that an
         operator has added. ``may_hold`` says whether the policy lets a node hold the store.
@@ -158,7 +158,7 @@ class PlacementCache:
 
 
 def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:
-    """Whether to believe what a node says about the store's group and log."""
+    """Whether a node is allowed to hold a Raft replica, so that its claims about the group and log can be trusted."""
     return access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
 
 
@@ -172,7 +172,7 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     """Whether to trust a node's claim to host a member. A host receives the log, and acts on the member's behalf."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # The home directory that created the mesh can have several machine names.
+    # Without a policy, trust other machine names too: the home directory that created the mesh can have several.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 

@@ -23,7 +23,8 @@ from zmesh.state.protocol.placement import (
 )
 from zmesh.state.weak.access_check import WeakAccessCheck
 
-ReplicasByShard = Sequence[tuple[str, ...]]  # by shard number: the names of its replicas
+# This lists the names of each shard's replicas, indexed by shard number.
+ReplicasByShard = Sequence[tuple[str, ...]]
 
 
 class ShardMap:
@@ -45,11 +46,11 @@ class ShardMap:
         self._previous_placement = Placement()
         self.epoch: Epoch | None = None
         self.is_leaving = False  # A node that is leaving is not a fallback replica.
-        # The result of the last ``update``:
+        # The following fields are computed by ``update``. ``previous_replicas`` is empty unless shards are moving.
         self.candidates: list[PlacementCandidate] = []
-        self.chosen: tuple[PlacementCandidate, ...] = ()  # the candidates that ``choose`` has selected
+        self.chosen: tuple[PlacementCandidate, ...] = ()
         self.replicas: ReplicasByShard = ()
-        self.previous_replicas: ReplicasByShard = ()  # empty unless shards are moving
+        self.previous_replicas: ReplicasByShard = ()
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
         self._present_and_previous: ReplicasByShard = ()
 
@@ -71,7 +72,7 @@ class ShardMap:
         return {record.node_id: record.machine for record in self._registry.records_up()}
 
     def choose(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
-        """The candidates that get shards where no epoch decides it. All nodes must make the same choice."""
+        """Choose the nodes that store shards when no agreed placement applies. All nodes must make the same choice."""
         return one_per_machine(candidates, self.machine_ids()) if self._all_place_by_machine() else tuple(candidates)
 
     def _all_place_by_machine(self) -> bool:
@@ -146,7 +147,7 @@ class ShardMap:
         return sorted(blocking)
 
     def is_alone(self, number: int) -> bool:
-        """Whether no other node that is up could have more of this shard."""
+        """Whether none of the other nodes that store shard ``number`` is up."""
         replicas = self._present_and_previous[number] if self._present_and_previous else ()
         others = (*replicas, *self.fallback_replicas.get(number, ()))
         return not any(node != self._own and self.is_up(node) for node in others)
