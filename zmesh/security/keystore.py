@@ -129,8 +129,8 @@ SERIAL_BYTES = 7
 GUARD = ".lock"
 # The ``GUARD`` lock is normally held for milliseconds, so this timeout means that its holder is suspended.
 GUARD_TIMEOUT_S = 10.0
-# The incarnation advances by this much if the clock was set back. Session numbers start at the incarnation, and no run
-# of a node opens more sessions than this.
+# A node's incarnation is normally its start time in ms. If the clock was set back, it is the previous incarnation plus
+# this step. Each run numbers its sessions upwards from its incarnation, so a small step could reuse session numbers.
 CLOCK_SET_BACK_MS = 1_000_000
 MAX_INCARNATION_DIGITS = 19
 
@@ -189,7 +189,10 @@ class Keystore:
         return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
-        """Load a separate copy of the CA's signed decisions, which a running node needs to detect file changes."""
+        """Load the CA's signed decisions into a new object, instead of returning the one that ``rulings()`` caches.
+
+        A running node needs an object of its own to notice when others change the file.
+        """
         authority_public = self._mesh().authority_public
         return Rulings(mesh_id_of(authority_public), authority_public, self._directory / "rulings.msgpack")
 
@@ -265,7 +268,7 @@ class Keystore:
             raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
-            # Starting at the current time skips all serial numbers that the lost machine has used.
+            # The lost machine's serial counter is unknown. The time in ms is larger, so no serial number is reused.
             records.next_serial = max(records.next_serial, now_ms)
             records.certificates = self._known_certificates() | records.certificates
             if new_strong_store and records.strong_founder == FIRST_MACHINE:
@@ -291,7 +294,8 @@ class Keystore:
     def administration(self) -> Administration:
         """Return the API for CA decisions, such as revocations. Raises ``KeystoreError`` if this machine is no CA."""
         authority = self.authority()
-        # The inventory has its own copy of the rulings, so a ruling that cannot be saved does not stay in the cache.
+        # Use the inventory's fresh copy of the rulings, not the object that ``self.rulings()`` caches. Otherwise, if
+        # saving a new ruling failed, this keystore would still report that ruling as being in force.
         inventory = self.inventory()
         return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
@@ -406,7 +410,10 @@ class Keystore:
         return decode_chain(identity.certificate)[-len(newest) :] != newest
 
     def whom_to_ask(self, addresses: Sequence[str]) -> Invitation:
-        """An invitation without a secret, with which a member sends requests to the CAs at these addresses."""
+        """Return the connection details for sending requests to the CAs at these addresses.
+
+        They have the form of an ``Invitation``. Its secret is empty, because this machine is already a member.
+        """
         mesh = self._mesh()
         return Invitation(
             addresses=tuple(addresses),
@@ -499,7 +506,7 @@ class Keystore:
         return AuditFiles(self._directory)
 
     def check_audit(self, remembered: Iterable[Checkpoint] = ()) -> AuditVerdict:
-        """Check the whole audit log. ``remembered`` has the countersignatures that other nodes remember."""
+        """Verify the whole audit log, and compare it with the ``remembered`` checkpoints that other nodes signed."""
         authority_public = self._mesh().authority_public
         return check_log(self.audit(), mesh_id_of(authority_public), authority_public, remembered)
 
@@ -576,7 +583,7 @@ class Keystore:
             self._check_replaceable(mine, enrolled.authority_public)
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
-                # A mesh that was created only for pairing has no databases.
+                # The rename deserves a warning only if the old mesh has stored data that the user may miss.
                 has_data = any(self._directory.glob("nodes/*/*.sqlite"))
                 self._directory.rename(self._home / aside)
             logger.log(
@@ -614,7 +621,8 @@ class Keystore:
             names = self._nodes.names()
             machines = filter(None, (self._nodes.load(name) for name in names if "/" not in name))
             for lost in [each.name for each in machines if rulings.is_forgotten(each.certificate)]:
-                # The machine's own name is retired last, so that an interrupted run still finds the remaining nodes.
+                # Retire ``desk/2`` before ``desk``. The search above finds only ``desk``, so after a crash in between,
+                # the opposite order would leave ``desk/2`` behind forever.
                 for name in reversed(names):
                     if name.partition("/")[0] == lost:
                         self._nodes.retire(name)
@@ -661,7 +669,8 @@ class Keystore:
     @contextmanager
     def _new_mesh(self, mesh: MeshFile) -> Iterator[Path]:
         """Yield a temporary directory, then rename it to the mesh directory unless another process was first."""
-        import shutil  # slow to import, and a machine needs it once
+        # ``shutil`` is imported here because it is slow to import, and only needed to create a mesh directory.
+        import shutil
 
         make_directory(self._home)
         check_directory(self._home, private=False)
@@ -672,7 +681,8 @@ class Keystore:
             yield directory
             is_ours = rename_unless_exists(directory, self._directory)
         finally:
-            shutil.rmtree(directory, ignore_errors=True)  # it was renamed, unless something above failed
+            # After a successful rename, the temporary directory no longer exists, and this does nothing.
+            shutil.rmtree(directory, ignore_errors=True)
         if not is_ours and not self.exists():
             raise KeystoreError(f"{self._directory} is not empty, but contains no mesh: move it away, and try again")
 
@@ -685,7 +695,8 @@ class RunningNode(Struct, frozen=True):
     pid: int  # the id of its process
     addresses: tuple[str, ...]  # "tcp://HOST:PORT" of its introduction port, best first
     relays: tuple[str, ...] = ()  # its relays, for nodes that cannot connect to it directly
-    no_way: str = ""  # cause and remedy, while its connections with a peer work in only one direction
+    # If the node can reach a peer in only one direction, this message gives the cause and the remedy.
+    no_way: str = ""
 
 
 @exported_from("zmesh.security")
@@ -712,8 +723,10 @@ class IdentityLock:
         self, identity: Identity, incarnation: int = 0, directory: Path | None = None, lock: FileLock | None = None
     ) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.identity = identity  # the owner may replace it by a renewed one
-        self.incarnation = incarnation  # greater than those of all earlier starts of this node
+        # The running node replaces ``identity`` when it renews its certificate.
+        self.identity = identity
+        # The incarnation identifies this run of the node, and is greater than that of every earlier run.
+        self.incarnation = incarnation
         self._directory = directory
         self._lock = lock
 
@@ -866,7 +879,7 @@ class NodeStore:
 
     def path(self, name: str) -> Path:
         """A node's directory."""
-        # A name has at most one slash and never a plus: "desk/2" lives beside "desk", not among its files.
+        # ``desk/2`` is stored as ``desk+2``, to keep it out of the directory of ``desk``. No name contains a plus.
         return self._directory / name.replace("/", "+")
 
     def names(self) -> list[str]:
@@ -1089,7 +1102,8 @@ class NodeIssuer:
         """The names that a starting node tries on the machine with the root CA key, which can certify new names."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            # Do not take ``own[0]`` itself: it was chosen for a particular node, which may restart at any time.
+            # The user chose the name ``own[0]`` for a particular node, which could not restart if this node took it. So
+            # use ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])
             return
         names = numbered(self.machine)
@@ -1098,9 +1112,9 @@ class NodeIssuer:
             own = self.own_names()
             # The caller could not use ``first``. Either a local node is running under it, or another machine owns it.
             if first in own:
-                # Earlier versions named additional nodes like machines (``desk-2``). Reuse those names, so that the
-                # nodes find their files.
-                # The search takes milliseconds, so it is skipped if the machine has no other name.
+                # Older zmesh versions called additional nodes ``desk-2`` instead of ``desk/2``. Try such stored names
+                # first, so that those nodes find their files. The search takes milliseconds, so skip it if ``first`` is
+                # the only stored name.
                 if len(own) > 1:
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)
@@ -1200,7 +1214,9 @@ class NodeIssuer:
             verified = self._verifier.verify(node.certificate, now_ms, node.keys.curve_public)
         except CertificateRefused as refusal:
             if refusal.reason_code is RefusalReason.REVOKED:
-                return  # the machine may have been reinstated, so let its peers decide
+                # Let the node start: the revocation may have been lifted without this machine knowing. If it is still
+                # in force, the peers refuse the node.
+                return
             remedy = ""
             if refusal.reason_code is RefusalReason.EXPIRED:
                 remedy = "; to renew it, run `zmesh-node --join STRING` with a new string from `zmesh invite`"

@@ -52,9 +52,10 @@ GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 # A new node skips all broadcasts before the positions that it gets in a HELLO or an ANSWER. To a node that must not
 # skip any, the positions are sent with these kinds instead.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
-# This is the timeout for connecting to the first neighbours, when all nodes are connecting at once.
+# The first connections to neighbours get this timeout, which allows for all nodes of the mesh connecting at once.
 FIRST_TRY_S: Final = 3.0
-GREETED_S: Final = 10.0  # a new member is greeted within this time, if the mesh has had a broadcast
+# If the trees are in use, a neighbour greets a new member within this time. Silence means that nobody has broadcast.
+GREETED_S: Final = 10.0
 
 
 class _Member(Struct):
@@ -89,7 +90,7 @@ class BroadcastTrees:
         self.signer = signer
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
-        # The timeouts grow in proportion to the node's idle timer interval.
+        # A node that is configured to run its timers less often when idle gets proportionally longer timeouts.
         self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S
         self._overlay = Overlay(
             runtime.node_id,
@@ -101,9 +102,11 @@ class BroadcastTrees:
         )
         self._is_dormant = True
         self._is_client = False
-        # These nodes were members when the mesh's first broadcast was sent, so they must not skip it.
+        # A new node normally skips the broadcasts from before it joined the trees. These nodes must not, because they
+        # were already members of the mesh when its first broadcast caused the trees to be built.
         self._first_receivers: dict[str, None] = {}
-        # If this node is still dormant at this time, it must have joined before the mesh's first broadcast.
+        # If no neighbour has mentioned a broadcast by this time, this node assumes that there was none before it
+        # joined. From then on it skips no broadcasts.
         self._new_until = 0.0
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
@@ -129,7 +132,8 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            # This node stops counting as new, so that it tells the new member at which broadcast to start.
+            # This member has joined after the first broadcast, and must be told which broadcasts to skip. Only an
+            # established node can tell it that, so mark this node as established.
             self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
@@ -162,7 +166,10 @@ class BroadcastTrees:
     # -- on in a wide mesh, off in a small one -------------------------------------------------------------------------
 
     def turn_on(self, positions: Iterable[tuple[str, int, int]]) -> None:
-        """Start using the trees. ``positions`` has each node's incarnation and next message number from PUB/SUB."""
+        """Switch broadcasts from PUB/SUB to the trees.
+
+        ``positions`` says where to continue for each peer, as (node id, incarnation, next expected message number).
+        """
         self.is_on = True
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
@@ -175,7 +182,7 @@ class BroadcastTrees:
         self._is_client = True
 
     def _wake(self, now: float) -> None:
-        """Connect to the neighbours for the first broadcast of the mesh, which none of its members may skip."""
+        """Connect to the neighbours when the mesh's first broadcast is sent, and record which members must get it."""
         self._is_dormant = False
         self._first_receivers = dict.fromkeys(self._members)
         self._reconcile_neighbours(now)
@@ -275,7 +282,8 @@ class BroadcastTrees:
         if self._is_dormant and now >= self._new_until:
             self.machine.settle()
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
-            if message.entries:  # this node has joined after the first broadcast
+            # If the neighbour lists positions, the trees were already in use when this node joined.
+            if message.entries:
                 self._is_dormant = False
                 self._first_receivers.clear()
         elif self._is_dormant and (not isinstance(message, Positions) or message.entries):
@@ -312,7 +320,7 @@ class BroadcastTrees:
         return tuple(self._neighbours)
 
     def greet_again(self, node_id: str) -> None:
-        """Exchange positions with a neighbour that has given up its session, and has forgotten this node."""
+        """Repeat the greeting to a neighbour that has reset its session, so that it adds this node to its trees."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_over:
             self._add(self._runtime.clock(), node_id, is_greeting=True)
@@ -393,7 +401,8 @@ class BroadcastTrees:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
-                if self._credit is not None:  # the effect is about the frame that is being received
+                # Deliveries occur only while a frame is being processed, and ``_credit`` belongs to that frame.
+                if self._credit is not None:
                     self._deliver(effect.frame, self._credit)
             else:
                 self._report_lost(effect)
@@ -475,12 +484,16 @@ class SharedCredit:
             self._release(self._size)
 
     def is_held_after_input(self) -> bool:
-        """Drop the initial reference, and return whether others remain. If not, the caller returns the credit."""
+        """Drop the reference of the code that received the record, and return whether other references remain.
+
+        Unlike ``release``, this never returns the credit to the sender. The caller must do so if the result is False.
+        """
         self._holders -= 1
         return self._holders > 0
 
 
-HELD_WINDOW_DIVISOR: Final = 8  # an agent may hold 1/8 of a window without starving the neighbours of credit
+# An agent is blamed for stalling broadcasts only if its unhandled messages fill at least 1/8 of the window.
+HELD_WINDOW_DIVISOR: Final = 8
 
 
 class DeliveredFrame:
@@ -497,7 +510,7 @@ class DeliveredFrame:
         self._is_held = False
 
     def delivered(self, held_bytes: int) -> None:
-        """Hold the credit, unless the mailboxes have released all of these bytes already."""
+        """Record how many bytes the agents have yet to handle, and withhold the sender's credit while any remain."""
         self._held_bytes += held_bytes
         if self._held_bytes > 0:
             self._is_held = True
@@ -580,7 +593,7 @@ class OwnBroadcasts:
         return self._frames.get(first)
 
     def credit_for(self, size: int) -> SharedCredit:
-        """Count ``size`` bytes as waiting until the returned credit is released, when all links have taken them."""
+        """Count ``size`` bytes as queued. The returned credit subtracts them again once every link has sent them."""
         self._held_bytes += size
         return SharedCredit(size, self._release)
 
@@ -619,7 +632,8 @@ class OwnBroadcasts:
 
 # -- one neighbour -----------------------------------------------------------------------------------------------------
 
-LAG_LIMIT_S: Final = 5.0  # a neighbour lags after this long without progress, like a subscriber in a small mesh
+# A neighbour that accepts no message for this long is considered to be lagging, and is no longer waited for.
+LAG_LIMIT_S: Final = 5.0
 
 
 class _Waiting(NamedTuple):

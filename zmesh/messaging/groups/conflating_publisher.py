@@ -75,7 +75,10 @@ class LatestMessages:
         self.size = 0
 
     def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
-        """Add a message, and yield each message that it displaces, except a superseded retained message."""
+        """Add a message, and yield (message, cause) for each message that is lost as a result.
+
+        Replacing a retained message with a newer one does not count as a loss.
+        """
         subject = subject_of(message)
         before = self.by_subject.get(subject)
         self.by_subject[subject] = message
@@ -172,7 +175,10 @@ class ConflatingPublisher:
         links.on_renewed.append(self._allow_all)
 
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
-        """Add or renew a subscription, which gets its next batch unrequested. Returns False if there are too many."""
+        """Add or renew a subscription. Returns False if there are too many subscriptions.
+
+        The first batch after this call is sent without waiting for the subscriber to request it.
+        """
         if (node_id, topic) not in self.buffers:
             if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
                 return False
@@ -286,7 +292,7 @@ class ConflatingPublisher:
             self._send_soon(buffer)
 
     def _allow_all(self, node_id: str) -> None:
-        """Send a node its next batches without a request, which may have been lost with the previous session."""
+        """Resume sending to a node after a session reset, which may have lost its requests for the next batches."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 

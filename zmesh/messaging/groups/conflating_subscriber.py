@@ -100,9 +100,11 @@ class ConflatedFeed:
         # This node has asked the publisher for newer messages of these subjects, and has no reply yet.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
-        # This estimates the round-trip time. A refresh is pointless for a message that is younger than that.
+        # This estimates the round-trip time to the publisher. A message that has waited less than that is delivered
+        # without asking for a newer one, since asking would take longer than the message has waited.
         self.rtt_s = 0.0
-        # This is the baseline one-way delay, including the clock offset. Any extra delay counts as the messages' age.
+        # This is the normal difference between a batch's arrival time and its send timestamp, including the offset
+        # between the two clocks. If a batch takes 50 ms longer than this, its messages count as 50 ms old.
         self.delay_ms = 0
 
 
@@ -149,10 +151,12 @@ class ConflatingSubscriber:
         # Both lists are indexed by priority. The feeds of one priority are served round-robin.
         self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
-        # The last message number of each subject filters out duplicates: retained messages and urgent copies.
+        # This has the highest message number seen for each subject, to drop duplicates. A message can arrive both live
+        # and as a retained message, or, if it is urgent, over both the link and the PUB socket.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
         self._passed_over = 0  # how many other messages the agent has taken ahead of the conflated ones
-        # This counts consecutive deliveries ahead of a lower priority. At ``FAIRNESS_INTERVAL``, the lowest goes first.
+        # This counts the consecutive deliveries during which a message of lower priority was waiting. When it reaches
+        # ``FAIRNESS_INTERVAL``, the lowest priority is served first, so that it does not starve.
         self._overtaken = 0
         self._awaits_refresh = False  # the next message waits until the publisher has confirmed that it is the latest
         self._timer: asyncio.TimerHandle | None = None
@@ -168,7 +172,7 @@ class ConflatingSubscriber:
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
         """Queue messages for the agent, replacing older messages of the same subjects.
 
-        Even if ``messages`` is empty, the feed's next round is requested once the agent is ready.
+        A call with no messages still has an effect: once the agent is ready, the publisher is asked for its next batch.
         """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
@@ -269,7 +273,8 @@ class ConflatingSubscriber:
         self.wake()
 
     def _request_round(self, feed: ConflatedFeed) -> None:
-        # Wait for the reply to a refresh request first: a new batch would become stale while queued behind it.
+        # Do not request a batch while this node is waiting for newer versions of stale messages. The agent gets those
+        # first, and the batch would become stale in the meantime.
         if feed.needs_request and not feed.refreshing:
             feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
@@ -303,7 +308,8 @@ class ConflatingSubscriber:
         if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             return  # the agent has left the group
         access = runtime.access
-        # The policy may have changed while the message waited. None only means that the publisher has gone.
+        # Check again, because the policy may have changed while the message waited. A result of None means that the
+        # sender is no longer known, which is no reason to drop its message.
         if self._may_publish(feed, message) is False:
             self._record_loss(
                 feed, message, LossCause.REFUSED, "the policy does not allow the sending agent to publish to this group"
@@ -349,7 +355,10 @@ class DueSubscribers:
         self._subscribers[subscriber] = None
 
     def _advance(self) -> None:
-        """Advance the least recently served subscriber first, because a blocking handler delays all later ones."""
+        """Let each due subscriber deliver its messages, starting with the one that was served least recently.
+
+        A blocking handler delays all subscribers after it, so a fixed order would always delay the same ones.
+        """
         subscribers = self._subscribers
         self._subscribers = {}
         for subscriber in sorted(subscribers, key=lambda subscriber: subscriber.served_at):
@@ -421,7 +430,10 @@ class ConflatingSubscribers:
         return True
 
     def _on_members_changed(self, topic: bytes) -> None:
-        """Update a subscription after a join or leave, so that its current agents request the next rounds."""
+        """Update a subscription after an agent has joined or left it.
+
+        The agent that left may have been about to request the next batch, so all current agents are prompted to do so.
+        """
         subscribers = self.by_topic[topic]
         self._own.subscribe(
             self._runtime.node_id, topic, next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
@@ -467,7 +479,8 @@ class ConflatingSubscribers:
         """Stop sending requests to a publisher that is gone. Its waiting messages are still delivered."""
         for feed in self._feeds.pop(node_id, {}).values():
             feed.needs_request = False
-            # A dummy refresh that has already timed out prevents both new requests and waiting.
+            # Pretend that a refresh request is pending and has timed out. ``_ensure_fresh`` then sends no new request,
+            # and delivers stale messages without waiting for a reply.
             feed.refreshing = [("", 0, "")]
             feed.refresh_sent_at = -inf
 
@@ -539,7 +552,8 @@ class ConflatingSubscribers:
     def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
         """Whether the agent should get the message through this subscription.
 
-        If several subscriptions match, only the oldest delivers, because their rounds are not ordered among each other.
+        If several of the agent's subscriptions match the group, only the oldest delivers. Each subscription fetches its
+        batches independently, so using them all could deliver messages out of order.
         """
         if message.is_retained:
             return subscriber.topics[topic] > 0

@@ -85,7 +85,8 @@ def group_of(topic: bytes) -> str | None:
     return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
 
 
-MAX_FOUND: Final = 20_000  # limits the cache of receivers to as many topics as a peer may announce
+# This limits the cache of each topic's local receivers. It equals the number of topics that are tracked per peer.
+MAX_FOUND: Final = 20_000
 
 
 class PublishedMessages(Struct, gc=False):
@@ -101,7 +102,7 @@ class PublishedMessages(Struct, gc=False):
 
     @property
     def is_durable(self) -> bool:
-        """Whether this group frame is a copy of a durable message, meant only for nodes of earlier versions."""
+        """Whether this group frame is a copy of a durable message, sent only for nodes that run an older zmesh."""
         return self.options is not None and self.options.message_type < SEALED
 
 
@@ -179,7 +180,11 @@ UNKNOWN_S: Final = 5.0
 
 
 class Newcomers:
-    """Drops frames from agents that are not in the registry yet, so that they are retransmitted later."""
+    """Decides whether to postpone frames from agents that are not in this node's registry yet.
+
+    The policy cannot authorize an unknown sender. A subscriber treats such a frame as lost, so the publisher
+    retransmits it, by which time the sender is usually known.
+    """
 
     def __init__(self, runtime: NodeRuntime) -> None:
         self._access = runtime.access
@@ -294,7 +299,8 @@ class LocalMembers:
             wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
         return wanted
 
-    def deliver(  # noqa: C901  # each further call would slow every frame
+    # This method is not split up, because extra function calls would slow the delivery of every frame.
+    def deliver(  # noqa: C901
         self,
         topic: bytes,
         origin: Origin,
@@ -440,7 +446,8 @@ class LocalMembers:
             if callback is not None:
                 first_id = f"{origin.id_prefix}{first:x}"
                 callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
-        except (Exception, asyncio.CancelledError):  # nothing is awaited here, so the callback raised it
+        except (Exception, asyncio.CancelledError):
+            # Nothing is awaited above, so a ``CancelledError`` is the callback's failure, not a real cancellation.
             logger.exception("the on_missed callback of agent %d raised an exception", agent_id)
 
     def count(self, topic: bytes) -> int:

@@ -87,7 +87,10 @@ def queued_size(frame: ObservedFrame) -> int:
 
 
 def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
-    """Whether a node may subscribe to a group. This is asked for each frame, so refusals are not counted."""
+    """Whether a node may subscribe to a group.
+
+    This reads the policy directly. The usual access check would record a refusal for every forbidden frame.
+    """
     access = runtime.access
     if access.is_suspended or access.must_wait(node_id):
         return False
@@ -176,7 +179,7 @@ class ObserverFeed:
                 else:
                     await self._send(self._retained.popleft() if self._retained else self._queue.pop())
             except PeerLost:
-                # The observer learns from the numbers of later frames what was lost with the session.
+                # Lost frames are not resent. The observer detects the gap from the message numbers of later frames.
                 await asyncio.sleep(RETRY_S)
                 self._unconfirmed_bytes = 0
         self._send_gaps(list(self._gaps))

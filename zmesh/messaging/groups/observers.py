@@ -87,9 +87,10 @@ class Observer:
         self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.SUBSCRIBE, key[2]))
 
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
-        """Drain the agent's mailbox, which gets broadcasts, durable messages and messages from earlier versions.
+        """Pass the messages in the agent's mailbox on to the observer's reader.
 
-        A message that was sent to the agent itself is never skipped. With ``keeps_durable``, no durable message is.
+        The mailbox gets broadcasts, durable messages, and messages from nodes that are too old to support observers. A
+        slow reader may skip these, but never a direct message, nor a durable one if ``keeps_durable`` is set.
         """
         async for message in mailbox:
             is_direct = message.group is None and message.to_agent is not None
@@ -175,7 +176,8 @@ class Observer:
 
     async def _wait_until_known(self, origin: Origin, record_groups: Sequence[TopicRecordGroup]) -> None:
         """Wait for the records of new agents, without which the policy cannot decide about their messages."""
-        while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110 -- no event
+        # This polls, because no event signals the arrival of a record.
+        while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110
             await asyncio.sleep(NEWCOMER_POLL_S)
 
 
@@ -234,7 +236,7 @@ class Observers:
     def _receive(self, node_id: str, frame: ObservedFrame, body: bytes | None) -> None:
         observer = self.by_id.get(frame.observer)
         if observer is None:
-            # The observer has ended, perhaps with an earlier process of this node.
+            # The observer was closed, or this node has restarted. A request without groups tells the publisher to stop.
             self._unicast.send_control(node_id, ObserveRequest(frame.observer, []))
         elif self.members.is_received_by(observer.agent_id, topic_of(frame.group)):
             if body is not None:

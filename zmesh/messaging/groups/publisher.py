@@ -88,16 +88,20 @@ MAX_GROUPS: Final = 10_000  # limits the groups in use, since each takes a few k
 ROOM_INTERVAL_S: Final = 0.1
 # A publisher waits this long for its peers to subscribe, which allows for many round trips and handshakes.
 SUBSCRIBE_TIMEOUT_S: Final = 2.0
-FIRST_TIMEOUT_S: Final = 10.0  # a first publication waits longer if peers must get the announcement and connect
+# This longer timeout applies to a node's first publication if its peers have not subscribed in advance. They must first
+# learn that the node publishes, and then connect to it.
+FIRST_TIMEOUT_S: Final = 10.0
 # In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
 FEW_MEMBERS: Final = 8
 CHECK_INTERVAL_S: Final = 0.05  # the timer resolution for reminders and retries, which wait 0.2 s or more
 # A busy publisher yields to the event loop this often, so that large and ``newest=True`` messages are sent.
 PAUSE_S: Final = 0.002
-# It takes this many loop iterations to read a subscriber's request, pick its messages, start a task and send them.
+# Each such pause lasts this many loop iterations. That is enough to read a ``newest=True`` subscriber's request, pick
+# its messages, and send them from a new task.
 PAUSE_TICKS: Final = 4
 OBSERVERS_WAIT_S: Final = 1.0  # A leaving node sends to its observers for at most this long.
-QUEUED_BYTES: Final = 512  # the overhead of a queue group message: the group's name and the key
+# A message to a queue group also carries the group's name and the key, for which this many bytes are reserved.
+QUEUED_BYTES: Final = 512
 
 
 class GroupMember(Protocol):
@@ -109,7 +113,10 @@ class GroupMember(Protocol):
 
 
 def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
-    """Raises ``UsageError`` if a message to a group cannot be sealed. ``older`` are members of earlier versions."""
+    """Raise ``UsageError`` if a message to a group cannot be sealed (encrypted end to end).
+
+    ``older`` lists the subscribed nodes whose zmesh version is too old to decrypt it.
+    """
     if has_queues:
         raise UsageError(
             f"cannot seal (end-to-end encrypt) messages to group {group!r}, because it has queue groups, whose "
@@ -203,7 +210,8 @@ class Groups:
         self._conflating_publisher.send_all()
         until = self._runtime.clock() + timeout_s
         await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
-        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # once, and briefly
+        # Polling is acceptable here, because it happens only at shutdown.
+        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
 
     def close(self, error: NetworkError) -> None:
@@ -219,7 +227,8 @@ class Groups:
     ) -> Receipt | None:
         """Publish a small message without waiting. Returns None if the caller must use ``publish`` instead.
 
-        This is the hot path. The checks of the first message hold for all that follow it in the same frame.
+        This is the hot path. Some checks, such as the one for a policy, are skipped if the same agent has added the
+        previous message to the pending frame, because that message has passed them.
         """
         topic = self._published.get(group)
         if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
@@ -298,9 +307,9 @@ class Groups:
         return payload
 
     async def _pause(self) -> None:
-        """Yield to the loop.
+        """Yield to the event loop, at most every ``PAUSE_S``, so that background tasks can send messages.
 
-        Otherwise a publisher that blocks between messages, like a camera, would never send one.
+        Those tasks would starve if the program blocked the loop between publications, for example to read a camera.
         """
         if self._runtime.clock() >= self._pause_at:
             for _ in range(PAUSE_TICKS):
@@ -319,7 +328,10 @@ class Groups:
         return (await self._topic_to_read(from_agent, group)).readers()
 
     async def publish_to_earlier(self, from_agent: int, group: str, payload: bytes, message_id: str) -> None:
-        """Publish a durable message for nodes of earlier versions. All others get it from its sender's journal."""
+        """Publish a copy of a durable message as an ordinary frame, for nodes that run an older zmesh.
+
+        Up-to-date nodes ignore the copy, because durable delivery sends them the original.
+        """
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload))
         kind = MessageType.BROADCAST
@@ -531,7 +543,8 @@ class Groups:
         except TimeoutError:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
-            # If the event loop was blocked, all confirmations may have arrived together with the timeout.
+            # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
+            # although all confirmations have arrived.
             if late := ", ".join(dict.fromkeys(waited_for)):
                 logger.warning(
                     "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; "
@@ -566,7 +579,8 @@ class Groups:
                 subscribed.set_result([])
                 return
             subscribed.set_result(self.subscriptions.subscribe(topic))
-            self._remove_member(agent_id, other)  # an agent has only one kind of membership in a group
+            # An agent is either an ordinary or a ``newest=True`` member, so end its membership of the other kind.
+            self._remove_member(agent_id, other)
             self.subscriptions.stop_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
@@ -581,8 +595,10 @@ class Groups:
             self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
         if self._is_wide and groups:
             self._connect_all(is_in_groups=True)
-        await asyncio.sleep(0)  # This node's own publisher gets the request in the next tick.
-        with suppress(TimeoutError):  # A silent peer gets the request later.
+        # Yield once, so that this node's own publisher receives the observer's request.
+        await asyncio.sleep(0)
+        # A timeout is not an error: a peer that does not answer now gets the request later.
+        with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 for confirmed in self.subscriptions.announce_observers():
                     await confirmed.wait()
@@ -692,9 +708,10 @@ class Groups:
         self._away.pop(node_id, None)
 
     def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
-        """Subscribe to a peer, or disconnect from it.
+        """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it.
 
-        Beyond ``FEW_MEMBERS``, only peers that publish are needed; in a wide mesh, only if a local agent is in a group.
+        In a mesh of up to ``FEW_MEMBERS``, nodes subscribe in advance. In a larger mesh, they subscribe only to peers
+        that publish. In a wide mesh, where broadcasts need no subscription, a local agent must also be in a group.
         """
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
@@ -702,7 +719,8 @@ class Groups:
         if (record.publishes and is_in_groups) if self._is_wide else is_needed:
             self._subscribe_at(record, address)
         else:
-            self.subscriptions.disconnect(record.node_id)  # a subscription to an earlier incarnation may remain
+            # This also removes a subscription from before the peer restarted.
+            self.subscriptions.disconnect(record.node_id)
             if record.publishes:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
@@ -746,7 +764,8 @@ class Groups:
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-            # Subscribe to every peer, because one that broadcast along the trees has not announced that it publishes.
+            # Subscribe to every peer, whatever ``record.publishes`` says. Broadcasting along the trees does not set
+            # that flag, so relying on it would miss some broadcasters.
             for record, address in self._peers.values():
                 if record.node_id not in self._away:
                     self._subscribe_at(record, address)
@@ -805,14 +824,18 @@ class Groups:
 
 MAX_TOPICS_FOR_PEERS: Final = 10_000  # limits the topics that peers can create by subscribing
 SPARE_TOPICS: Final = 5000  # at least this many topics are created between searches for unused ones
-# The message numbers of this many evicted topics are kept, to match a subscriber's ``MAX_TOPICS_PER_PEER``.
+# For this many evicted topics, the publisher remembers the next message number. A subscriber can remember its position
+# in equally many topics (``MAX_TOPICS_PER_PEER``).
 MAX_PAST_TOPICS: Final = 20_000
-# This many subscribed groups are tracked per node. A node with more is treated as subscribing to all groups.
+# To enforce policy changes, the publisher remembers up to this many groups that each node has subscribed to. A node
+# with more is treated as a subscriber of all groups.
 MAX_GRANTED: Final = 100
-# If more nodes subscribe, the oldest is disconnected. It subscribes again if it is still running.
+# The groups of at most this many nodes are remembered. Beyond that, the node that subscribed first is disconnected, and
+# subscribes again if it is still running.
 MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
-NOTHING_PUBLISHED: Final = 1  # the constant position of a pattern's topic, on which nothing is published
+# Control messages about a wildcard subscription carry this dummy position, since a pattern has no messages of its own.
+NOTHING_PUBLISHED: Final = 1
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 FROM_SUBSCRIBERS: Final = (
     TopicControlKind.POSITION,
@@ -854,17 +877,19 @@ class Publisher:
         self._topics: dict[bytes, PublishedTopic] = {}
         self.published: dict[str | None, PublishedTopic] = {}  # the topics that local agents have published to
         self._tidy_at = SPARE_TOPICS
-        # When a forgotten group is published to again, its numbers continue: message ids contain them, and subscribers
-        # may remember the old ones.
+        # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
+        # again, message ids would repeat, and subscribers could drop new messages as duplicates.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        # Groups that are not in ``_past`` start numbering here, above every number that was evicted from ``_past``.
+        # ``_past`` has a size limit, so a topic that is missing from it may still have been used before. Such topics
+        # start at this number, which is above all numbers that ``_past`` has dropped.
         self._other_past = PastTopic()
         self._patterns = PatternSubscribers()
         # This maps each topic that may have unacknowledged messages to the time of its next check.
         self._behind: dict[PublishedTopic, float] = {}
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
         self._forbidden: dict[str, dict[str, None]] = {}  # the groups and patterns that a policy has revoked, by node
-        # These are the groups that the socket may still be sending to each node, even after the node has unsubscribed.
+        # These are the groups that each node was allowed to subscribe to. They are kept after the node unsubscribes,
+        # because the PUB socket may still be sending them, which matters if a new policy forbids them.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._lag_check_at = 0.0
@@ -924,7 +949,7 @@ class Publisher:
         return len(self._topics) >= self._tidy_at or len(self.published) >= MAX_GROUPS
 
     def forget_idle(self) -> None:
-        """Forget unused groups: a program may name a group after each job, and use each name once."""
+        """Evict idle topics, which would pile up in a program that uses each group name only once."""
         for name, topic in list(self._topics.items()):
             if name != BROADCAST_TOPIC and topic.is_idle:
                 self._forget(topic)
@@ -1028,7 +1053,9 @@ class Publisher:
         else:
             subscribed = self.topic(group)
             if group is not None and node_id in self._patterns.matching(group):
-                subscribed.enlist(node_id)  # the node may know the topic from before it was evicted here
+                # One of the node's wildcard patterns matches this group, so mark it as a wildcard subscriber. An
+                # earlier mark is lost if the topic was evicted and has just been recreated.
+                subscribed.enlist(node_id)
             subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
             if topic == BROADCAST_TOPIC:
                 self.stop_expecting(node_id)
@@ -1043,7 +1070,7 @@ class Publisher:
     def _granted_too_much(self) -> list[str]:
         """Return the nodes to which the PUB socket may still be sending a group that the policy now forbids.
 
-        This does not count as a refused request, because the node may already have left the group.
+        This reads the policy directly, so that no refusal is recorded: the node may already have left the group.
         """
         access = self._runtime.access
         if (policy := access.enforced) is None:
@@ -1133,7 +1160,9 @@ class Publisher:
             )
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
-        if link is not None:  # drop the control messages about the positions of the earlier incarnation
+        # Drop the unsent control messages about the subscriptions that end here. Keep those that this node sends as a
+        # subscriber of the peer.
+        if link is not None:
             link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
         for topic in self._topics.values():
             topic.machine.remove(node_id)
@@ -1142,8 +1171,9 @@ class Publisher:
     def forget_incarnation(self, node_id: str) -> None:
         """Forget the subscriptions of a node's earlier incarnation.
 
-        A node that has raised its incarnation without restarting still wants its wildcard and ``newest=True``
-        subscriptions. So it is sent a TAIL message for each, and its reply restores the subscription.
+        A node can get a new incarnation without restarting, and then still needs its wildcard and ``newest=True``
+        subscriptions. So this asks it for its position in each of them (a TAIL message). If the node reports a
+        position, the subscription is restored.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -1200,7 +1230,8 @@ class Publisher:
         elif topic is not None:
             self._receive_topic_control(node_id, control, topic)
         elif control.kind is TopicControlKind.POSITION:
-            # The node is still subscribed: a delayed UNSUBSCRIBED arrived after it had subscribed again.
+            # Only subscribers report positions, so restore the node's subscription. It can be missing if the node left
+            # and rejoined, and its UNSUBSCRIBED message arrived last.
             self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
@@ -1216,7 +1247,8 @@ class Publisher:
                 self._declined[node_id] = None
                 self.stop_expecting(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
-                # The node may have left or rejoined the pattern too. Its reply to this confirmation shows which.
+                # Find out whether the node still wants this pattern, by confirming the subscription again. The node
+                # replies with its position if it does, and with UNSUBSCRIBED if it does not.
                 self._confirm_pattern(node_id, topic_of(pattern))
         else:
             topic.send_retained(node_id, control)
@@ -1227,7 +1259,7 @@ class Publisher:
         if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
         if control.kind is TopicControlKind.POSITION:
-            # Restore the subscription, in case a delayed UNSUBSCRIBED has removed it.
+            # Only subscribers report positions. Restore the subscription, in case a delayed UNSUBSCRIBED removed it.
             self._subscribe_pattern(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
             self.conflating_publisher.unsubscribe(node_id, control.topic)
@@ -1243,7 +1275,9 @@ class Publisher:
             topic.notify_subscribers(topic.machine.handle_timeout(now))
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
-            else:  # no deadline that is set meanwhile can be earlier
+            else:
+                # New messages may set a deadline before ``due``, but always at least ``TAIL_WAIT.first_s`` ahead.
+                # Checking again within that time ensures that no deadline is missed.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S

@@ -132,7 +132,9 @@ class Queues:
             has_to_wait = not has_room(outbox, destination.agent_id)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
-            self._ask_soon()  # scheduled first, so that the outcome request shares the message's frame
+            # Schedule the request for the message's outcome before appending the message. The request is then queued
+            # before the link flushes, and both travel in one frame.
+            self._ask_soon()
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
             try:
@@ -161,7 +163,11 @@ class Queues:
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
-        """Return a message's route. Different groups never share one, because the policy refuses a batch as a whole."""
+        """Return a route for a message, reusing the previous one if possible so that the messages are batched.
+
+        Messages to different groups are never batched. The policy refuses a batch as a whole, so one forbidden group
+        would make the messages to the others fail too.
+        """
         from_agent = message.from_agent
         priority = message.priority
         trace = message.trace

@@ -49,8 +49,8 @@ class Retention(Struct, frozen=True, kw_only=True):
 class RetentionRules(Generic[T]):
     """The retention of each group. Of the declared names and patterns that match a group, the latest one applies.
 
-    Declaring None removes a rule. None is stored only as an exception to an earlier pattern, so removed rules use no
-    memory.
+    Declaring None removes a rule and frees its memory. The None itself is stored only if it must override an earlier
+    pattern, as when ``sensors.*`` is retained but ``sensors.camera`` is not.
     """
 
     def __init__(self) -> None:

@@ -14,7 +14,8 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-# An agent may stall a publisher for this long, which is less than the publisher waits for the whole node.
+# An agent may stall a publisher for this long. After ``LAG_LIMIT_S`` the publisher would stop waiting for the whole
+# node, and healthy agents would miss messages too, so this limit is shorter.
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
 BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
 CHECK_INTERVAL_S: Final = 0.25
@@ -69,7 +70,8 @@ class Consumer:
         self.progress_at = 0.0
         self.lagged_bytes = 0  # ``held_bytes`` when the agent became a slow consumer; 0 if it is not one
         self.urgent_bytes = 0  # the urgent bytes that a slow consumer has received beyond its limit
-        self.gaps: dict[Origin, tuple[int, int]] = {}  # the first number and the count of unreported missed messages
+        # For each publisher and group, this has the (first number, count) of missed messages not yet reported.
+        self.gaps: dict[Origin, tuple[int, int]] = {}
 
 
 class SlowConsumers:
@@ -209,7 +211,11 @@ class SlowConsumers:
             source.release(credit.size)
 
     def _check_slow_consumer(self, consumer: Consumer) -> None:
-        """Report the agent's gaps once its buffer is half free, and resume backpressure once it nearly catches up."""
+        """Check whether a slow consumer is recovering.
+
+        Once its buffer is half empty, the agent is told which messages it has missed. Once its backlog has also shrunk
+        to a quarter, it is an ordinary consumer again, and publishers wait for it.
+        """
         if consumer.held_bytes > self._room_bytes // 2:
             return
         gaps = consumer.gaps

@@ -75,9 +75,10 @@ REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This limits the topics that a peer can make this node track. It is twice the number that a node may publish to.
 MAX_TOPICS_PER_PEER: Final = 20_000
-# Idle feeds are evicted once a peer has this many, which is more groups than it can publish to at once.
+# Once this node tracks this many topics of one peer, it evicts the idle ones. A peer can use only 10,000 groups at
+# once, so some of the topics must be unused by then.
 CROWDED_FEEDS: Final = 12_000
-# A feed may be evicted after this long without messages, when no control message about it is still in flight.
+# A subscription must be idle for this long before it is evicted, so that its last control messages have time to arrive.
 IDLE_FEED_S: Final = 2.0
 
 
@@ -101,7 +102,10 @@ class Subscriptions:
         unicast: UnicastChannel,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
-        """``tree_position`` returns the next number of a peer's broadcasts, if earlier ones came along a tree."""
+        """``tree_position(node_id, incarnation)`` returns the number of the next broadcast expected from a peer.
+
+        A subscription starts there when it takes over from the broadcast trees. None means that they delivered nothing.
+        """
         self._runtime = runtime
         self._links = links
         self._members = members
@@ -162,10 +166,12 @@ class Subscriptions:
             supports_observers,
         )
         self._announce_observers(peer)
+        # ``reversed`` puts the broadcast topic last, because a publisher takes that subscription as the sign that it
+        # knows all of this node's groups.
         for topic in (
             *self._conflating_subscribers.by_topic,
             *reversed(self._members.topics),
-        ):  # groups before the broadcast
+        ):
             if topic != BROADCAST_TOPIC or self._hears_broadcasts:
                 self._subscribe(peer, topic)
 
@@ -194,7 +200,10 @@ class Subscriptions:
         return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
 
     def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
-        """Return the tables of agents that get a peer's messages. Observers are included for an earlier version."""
+        """Return the membership tables of the local agents that get messages through the subscription to a peer.
+
+        Observers normally have a separate protocol. Their table is included only if the peer is too old to support it.
+        """
         peer = self.peers.get(node_id)
         return (self._members,) if peer is None or peer.supports_observers else (self._members, self._observers.members)
 
@@ -260,7 +269,7 @@ class Subscriptions:
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
-        """Unsubscribe from broadcasts. Returns for each peer its incarnation and the number expected next."""
+        """Unsubscribe from broadcasts. Returns (node id, incarnation, next expected message number) for each peer."""
         self._hears_broadcasts = False
         feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
         for peer in self.peers.values():
@@ -418,7 +427,8 @@ class Subscriptions:
         """Process a publisher's control message about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
         if peer is None and control.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
-            self.decline_broadcasts(node_id, control.incarnation)  # an earlier control message was lost
+            # The publisher still treats this node as a subscriber, so it has missed the UNSUBSCRIBED. Repeat it.
+            self.decline_broadcasts(node_id, control.incarnation)
         if peer is None or peer.incarnation != control.incarnation:
             return
         feed = peer.feeds.get(control.topic) or self._subscribe_by_pattern(peer, control.topic)
@@ -437,7 +447,8 @@ class Subscriptions:
             if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
                 self._conflating_subscribers.ask_retained(node_id, control.topic)
             peer.confirmed(feed)
-            # The flag stays set until the gap from the forbidden period has been handled.
+            # If messages were published while the policy forbade the group, keep ``was_forbidden`` set, so that their
+            # loss is later attributed to the policy. Otherwise clear it.
             feed.was_forbidden &= control.position > (feed.subscriber.expected or 0)
             self.replays.begin(feed)
             if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
@@ -481,7 +492,10 @@ class Subscriptions:
     def _apply(
         self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
     ) -> None:
-        """Carry out a feed's effects. ``expected`` is the number of the first message that may be lost."""
+        """Carry out the actions that a feed's state machine has returned, such as delivering a frame.
+
+        ``expected`` is the feed's next message number before these actions. It is used to name lost messages.
+        """
         for effect in effects:
             if isinstance(effect, Deliver):
                 expected = effect.frame.first + sum(
@@ -521,7 +535,7 @@ class Subscriptions:
     def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
             self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
-        # Delivering may release the credit of other messages, so count only afterwards.
+        # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
         if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
@@ -619,9 +633,12 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
-        self.idle: dict[bytes, int | None] = {}  # the position of each idle feed at the last check
-        self.idle_until = 0.0  # the earliest time of the next check
-        self._asked: dict[bytes, None] = {}  # topics that were subscribed to at this address
+        # These fields serve the periodic search for idle feeds. ``idle`` has the candidates' positions at the last
+        # search, and the next search runs no earlier than ``idle_until``.
+        self.idle: dict[bytes, int | None] = {}
+        self.idle_until = 0.0
+        # A subscription request for each of these topics has been sent to the peer's current address.
+        self._asked: dict[bytes, None] = {}
         self._unanswered: dict[bytes, _Unanswered] = {}
         self._runtime = runtime
         self._links = links
@@ -705,7 +722,7 @@ class PeerSubscription:
         self.ask_for_broadcasts()
 
     def tick(self, now: float) -> float:
-        """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
+        """Look up the peer's address if necessary, and repeat the subscriptions that it has not confirmed."""
         if self.is_away:
             return inf
         if self._subscription is None and self.address is not None:
@@ -736,15 +753,15 @@ class PeerSubscription:
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
-        """Return an event to set when the peer has this node's observer requests.
+        """Return an event that the caller sets once the peer has received this node's observer requests.
 
-        Broadcasts are subscribed after it.
+        The subscription to broadcasts waits for the event, because it tells the peer that it may start publishing.
         """
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
 
     def ask_for_broadcasts(self) -> None:
-        """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""
+        """Subscribe to broadcasts once the peer has confirmed all group subscriptions, or after ``GROUPS_FIRST_S``."""
         if BROADCAST_TOPIC in self._asked or BROADCAST_TOPIC not in self.feeds:
             return
         waits = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
@@ -772,8 +789,8 @@ class PeerSubscription:
 class TopicFeed:
     """This node's subscription to one topic of one peer. It ends when the peer gets a new incarnation.
 
-    The feed is also the credit window of its messages. While handlers hold too many bytes, it reports no position,
-    which makes the publisher wait.
+    The feed also applies backpressure. While local agents have too many unhandled bytes, it stops acknowledging
+    messages, which makes the publisher wait.
     """
 
     __slots__ = (
@@ -815,7 +832,8 @@ class TopicFeed:
         self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
         self.replays: dict[int, RetainedReplay] = {}  # the replays of retained messages in progress, by agent
         self.is_confirmed = False  # the publisher has answered the subscription
-        self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
+        # ``join`` waits for this event, which is set when the publisher confirms the subscription or goes away.
+        self.answered = asyncio.Event()
         self.was_forbidden = False  # a policy forbade the group, and the messages of that period are still missing
         self._report_later = report_later
         self._clock = clock
@@ -845,7 +863,8 @@ class TopicFeed:
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the publisher has been blocked for ``wait_s``, and the agent that holds ``credit`` is a cause.
 
-        The agent must hold at least half as much as the average agent, and have been behind for half of ``wait_s``.
+        An agent is a cause if its unhandled bytes are at least half the average of the local receivers, and it has had
+        a backlog for half of ``wait_s``.
         """
         is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
         return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
@@ -979,7 +998,7 @@ class RetainedReplay:
             self.machine.begin(self._runtime.clock(), next(iter(self._deferred), expected))
 
     def receive(self, page: RetainedPage) -> None:
-        """Process a page of retained messages, for this agent or another."""
+        """Deliver the retained messages in ``page`` that this agent needs. Another agent may have requested it."""
         may_publish = self._runtime.access.may_publish
         node_id = self.node_id
         group = self.feed.origin.group
@@ -994,7 +1013,9 @@ class RetainedReplay:
             mailbox = self._mailboxes.get(self.agent_id)
             if mailbox is not None:
                 batch = retained_batch(wanted, self._origin, self)
-                held = mailbox.deliver(batch)  # this may change ``held_bytes``, so add afterwards
+                # Keep these two statements apart. ``deliver`` may run handlers that reduce ``held_bytes``, and
+                # ``held_bytes += deliver(...)`` would overwrite their change.
+                held = mailbox.deliver(batch)
                 self.machine.held_bytes += held * batch.credit_bytes
 
     def release(self, size: int) -> None:
@@ -1010,7 +1031,10 @@ class RetainedReplay:
             self._links.link_to_node(self.feed.node_id).add_topic_control(control)
 
     def deliver_deferred(self) -> None:
-        """Deliver the live messages that were held back. Called from the loop, never from a task."""
+        """Deliver the live messages that were held back during the replay.
+
+        Call this from a loop callback: it may start handler tasks, which cannot be started from inside another task.
+        """
         if self.feed.replays.get(self.agent_id) is not self:
             # The replay was dropped after this callback was scheduled.
             return
@@ -1024,11 +1048,11 @@ class RetainedReplay:
 
     @property
     def retained_until(self) -> int:
-        """Live messages below this number are marked as retained."""
+        """The message number below which even live messages are marked as retained, since they predate the join."""
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Remove this replay, if no message from ``number`` on is to be marked as retained."""
+        """Detach this replay from its feed, unless it must still mark messages from ``number`` on as retained."""
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 

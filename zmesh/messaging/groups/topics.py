@@ -91,12 +91,14 @@ logger = logging.getLogger("zmesh.publish")
 MAX_PATTERNS_PER_NODE: Final = 1_000  # limits the cost of matching each new group against a peer's patterns
 # From this many topics per tick, batching their frames is cheaper than sending a packet for each.
 MANY_TOPICS: Final = 8
-# After a full frame of this many messages, the next frame may be larger, because each frame wakes every subscriber with
-# cold CPU caches. Eight such frames fill the default window, and the large shared memory slots.
+# A frame that fills up with at least ``BURST_MESSAGES`` indicates a burst, so the next frame may be larger. Fewer
+# frames save CPU time, because each one wakes every subscriber. ``BURST_FRAMES`` of the larger frames fill the default
+# flow control window, and also the large shared memory slots.
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
-# Each urgent frame counts as at least this size against the extra credit for urgent messages, to limit their number.
+# Urgent frames may exceed the flow control window by a fixed number of bytes. Each frame counts as at least this size,
+# so that the allowance cannot be spent on a flood of tiny frames.
 URGENT_FRAME_BYTES: Final = 1024
 
 
@@ -224,7 +226,8 @@ class PublishedTopic(SendQueue):
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         # If the group has a retention, this keeps its latest messages for agents that join later.
         self.retained: RetainedStore | None = None
-        # ``append_plain`` may add this agent's messages directly to ``_payloads``. It is -1 if no agent qualifies.
+        # ``sender`` is the id of the agent whose messages are being collected in ``_payloads``, or -1. The fast path,
+        # ``append_plain``, adds further messages of that agent directly to the list.
         self.sender = -1
         self._payloads: list[bytes] = []
         self._runtime = runtime
@@ -233,7 +236,8 @@ class PublishedTopic(SendQueue):
         self._record_groups: list[TopicRecordGroup] = []
         self._priority = NORMAL
         self._options: BroadcastOptions | None = None  # set only for a frame with a single message
-        self._trace: TraceHeaders | None = None  # applies to the last record group, like the encoding
+        # The trace headers and the encoding are those of the last entry of ``_record_groups``.
+        self._trace: TraceHeaders | None = None
         self._encoding = BYTES
         # These are the numbers of the last frame with at least HIGH priority, and of the last CRITICAL frame.
         self._last_urgent = (0, 0)
@@ -268,7 +272,7 @@ class PublishedTopic(SendQueue):
         return Receipt(self, number)
 
     def end_plain(self) -> None:
-        """Disable the fast path for the next message, so that the checks for a new sender run again."""
+        """Forget the current sender, so that its next message is checked in full instead of taking the fast path."""
         self.sender = -1
 
     def append(
@@ -397,7 +401,8 @@ class PublishedTopic(SendQueue):
         if group is None or not machine.was_published_to:
             return False
         for node_id, subscriber in machine.subscribers.items():
-            # A lagging subscriber has no flow control, so it needs the PUB socket, whose queue is bounded.
+            # The publisher does not wait for a lagging subscriber, so frames could pile up on its link. Use the PUB
+            # socket instead, which drops frames when its queue is full.
             if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
                 return False
         self._record_groups = []
@@ -436,7 +441,8 @@ class PublishedTopic(SendQueue):
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
         if (frame := self._send()) is not None:
-            # Do this even without local members, so that a publisher yields to the loop after each window.
+            # Queue the frame for local delivery even if no local agent is in the group. It then uses up credit until
+            # the next loop iteration, which forces a tight publishing loop to yield once the window is full.
             self._keep_here(frame)
 
     def _keep_here(self, frame: PublishedMessages) -> None:
@@ -447,7 +453,7 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        # ``_ticket`` is 0 if no sender has ever had to wait, which is cheaper to check than ``waiters``.
+        # Testing ``_ticket`` first avoids the slower ``waiters``: it is 0 until a sender has had to wait.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 
@@ -513,7 +519,7 @@ class PublishedTopic(SendQueue):
         return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
     def _offer_to_others(self, group: str, frame: PublishedMessages) -> None:
-        """Offer a group's frame to subscribers by pattern, to the retention, and to the conflation buffers."""
+        """Pass a frame on to wildcard subscribers, the store of retained messages, and ``newest=True`` subscribers."""
         parts = self._parts
         if not self.machine.was_published_to:
             for node_id in parts.patterns.matching(group):
@@ -559,7 +565,7 @@ class PublishedTopic(SendQueue):
 
     @property
     def is_idle(self) -> bool:
-        """Whether this topic could be forgotten, and created again with the same numbers, without any effect."""
+        """Whether this topic can be evicted: it has no pending or retained messages, and nobody is waiting on it."""
         is_busy = self._record_groups or self._undelivered or self._held_here_bytes or self._receipts.waiting
         is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
         return not is_busy and not is_wanted and self.machine.is_settled
@@ -642,7 +648,9 @@ class PublishedTopic(SendQueue):
         parts = self._parts
         if len(data) <= LAST_CHUNK_BYTES:
             parts.large.send_repair(node_id, self.topic, data)
-        elif not parts.unicast.is_too_large(node_id, len(data)):  # a large record has a page of its own
+        elif not parts.unicast.is_too_large(node_id, len(data)):
+            # A page this large has only one message. The negated message number identifies the transfer, so that it is
+            # not mistaken for a duplicate of the live frame with that number.
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:
             parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
@@ -688,7 +696,8 @@ class PublishedTopic(SendQueue):
     def _credit(self) -> int:
         """The number of bytes that flow control allows to be sent now.
 
-        Only urgent frames make this negative, so a large ordinary message cannot use up the reserve for urgent ones.
+        Once the window is full, urgent messages may overdraw it by a limited amount, and the result is minus the bytes
+        that they have overdrawn. An ordinary message that overshoots the window does not count against that amount.
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
@@ -702,7 +711,7 @@ class PublishedTopic(SendQueue):
 
     @property
     def acked(self) -> int:
-        """Every subscriber that is still waited for has all messages below this number."""
+        """The number below which all messages are acknowledged, ignoring subscribers that are no longer waited for."""
         return self.machine.acked
 
     def is_acknowledged(self, number: int) -> bool:

@@ -31,7 +31,7 @@ from zmesh.messaging.runtime import NodeRuntime
 # body.
 NORMAL: Final = int(MessagePriority.NORMAL)
 HIGH: Final = int(MessagePriority.HIGH)
-# This many bytes after the topic are enough to identify a published frame or a page of retained messages.
+# To detect a duplicate retransmission, it is enough to compare this many bytes after the topic prefix.
 HEADER_BYTES: Final = 40
 
 
@@ -49,7 +49,8 @@ class UnicastChannel:
         self._bodies: dict[str, bytes] = {}  # each node's last body, until its header arrives
         # This is the largest body that each peer accepts, in bytes. It is 0 for earlier versions, which accept none.
         self.limits: dict[str, int] = {}
-        self.taking_repairs: dict[str, None] = {}  # peers that accept a whole published frame as a body
+        # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
+        self.taking_repairs: dict[str, None] = {}
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
@@ -143,8 +144,8 @@ class LargeMessages:
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
         """Retransmit a published frame or a page of retained messages.
 
-        If the link has room, the data joins its next frame. Otherwise it is sent under flow control, because a
-        subscriber on a slow network requests all frames that are still in flight, which may be a whole window.
+        If the link has room, the data is added to the link's next frame. Otherwise a background task sends it under
+        flow control. That protects a slow link, whose subscriber may request a whole window of delayed frames at once.
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
