@@ -38,7 +38,8 @@ class Cron:
             return
         fields = cron_fields(self.expression)
         self.warnings = [f"schedule={self.expression!r:.100} {pitfall}" for pitfall in pitfalls_of(fields)]
-        # cronsim applies its rules for daylight saving time only to five fields, so the seconds are added here.
+        # cronsim handles daylight saving time only in expressions without a seconds field. So it gets the other five
+        # fields, and ``next_after`` adds the seconds to each minute that it returns.
         self._minutes = " ".join(fields[1:])
         self._seconds = sorted(CronSim(f"{fields[0]} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
         self.next_after(DAY_MS)
@@ -141,7 +142,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
             gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
-            # Merge the two closest spans, but never across the gap that contains the next occurrences.
+            # Merge the two closest spans. Skip the gap after this run, since closing it would suppress the next runs.
             gaps.pop(len(earlier), None)
             at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]

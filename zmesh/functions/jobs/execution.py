@@ -131,7 +131,7 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # The root scope is created when the function starts. Until then, this object holds the concurrency slot.
+        # The root scope holds the concurrency slot once the function starts. Until then, the execution holds it.
         self._root: Scope | None = None
         self._slot.hold()
         # The function was waiting for these subprocesses when it was interrupted. They are only killed in ``close``,
@@ -214,7 +214,7 @@ class Execution(JobInvocation):
                 outcome = await self._call_function(data, began + (limit_s or inf))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # Any error is the job's outcome.
                 if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
-                    # Either the attempt was already stopped, or the worker is closing.
+                    # The task was cancelled but the job was not, as in a shutdown. Stop without storing a failure.
                     self._lifecycle.stop()
                 outcome = error
             self._lifecycle.end()
@@ -333,7 +333,7 @@ class Execution(JobInvocation):
 
     def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
         """Return the record to store, and the writes that save this attempt and its log in the same transaction."""
-        # There is no attempt to store if the job was only claimed to be marked as failed.
+        # A worker may claim a job just to mark it as failed. The function has not run then, so no attempt is stored.
         if not record.began_ms:
             return record, []
         attempt = replace(latest_attempt(self.record), outcome=outcome, ended_ms=self._runtime.wall_ms(), **error)
@@ -412,7 +412,8 @@ class Execution(JobInvocation):
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # A TaskGroup's own message does not name the cause.
-        # This error means that an unblocked job needed a value that is not in its history. The step is run again.
+        # A job that an operator has unblocked raises this error if it uses a part of a step's exception that could not
+        # be recorded. The job is then requeued, so that the step runs again.
         is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
@@ -567,7 +568,8 @@ class Execution(JobInvocation):
             await self._slot.drain(None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
-            # A drain and a shutdown can both get here. Either transaction may win, so both use the same writes.
+            # A drain and a shutdown may call this method concurrently, and only one of their transactions succeeds. The
+            # log can be closed only once, so build the writes once, and let both callers use them.
             if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
                 state = JobState.ASKING if record.question_id else JobState.QUEUED
@@ -633,7 +635,8 @@ class Execution(JobInvocation):
             identity = f"id {function}/{job_id}".encode()
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            # Several tasks make this same call, in an order that may vary, so derive the id from the operation.
+            # If several tasks make this same spawn, their order may vary by attempt. Derive the child's id from the
+            # operation's recorded number instead of the call order, so that each task gets the same child again.
             if spelling is not None and operation.is_shared:
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)

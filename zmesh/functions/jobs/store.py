@@ -200,7 +200,7 @@ class JobStore(ABC):
         self.retention = JobRetention(strong, self.keys, runtime)
         self.timeout_s = DefaultTimeout(runtime.with_min_wait(STORE_TIMEOUT_S))
         self._large_spawns = LargeSpawns()
-        # This is the revision of the last status change that this node has made or seen.
+        # This is the store revision of the last change to any job's status that this node has made or seen.
         self.latest_revision = 0
         self._processes = processes
         self._tasks = runtime.tasks
@@ -318,9 +318,9 @@ class JobStore(ABC):
         parent: Parent | None,
         guards: Sequence[Compare] = (),
     ) -> bool:
-        """Add a job to the backlog, unless its status has changed since ``revision``.
+        """Queue a job. Returns False if the job's status key has changed since ``revision``.
 
-        Each guard is an ``unchanged`` condition. Raises ``BacklogFull``, ``GuardFailed``.
+        Raises ``BacklogFull``, or ``GuardFailed`` if one of ``guards`` fails. They must be ``unchanged`` conditions.
         """
         keys = self.keys
         status_key = keys.status + job_id
@@ -339,21 +339,21 @@ class JobStore(ABC):
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
                 # A grant is the queue space that this node may fill before it reads the counters again (see
-                # ``JobBacklog``). Fix the grant before checking the quota, because a later grant would allow jobs that
-                # the quota check has not counted.
+                # ``JobBacklog``). Build its condition before awaiting the quota check. A grant that is renewed during
+                # the check could admit jobs that the check has not counted.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
                     needs_new_grant = False
-                # Check the owner's quota again on each try. Otherwise, concurrent requests would all pass.
+                # Check the quota on each try, because concurrent spawns of the same owner may have used it up.
                 if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                # This node's first spawn always takes the transaction's failure branch, so that branch also adds the
-                # function to the store's list of functions.
+                # A node's first spawn has no grant yet, so it always runs the ``otherwise`` branch. Use that branch to
+                # add the function to the store's list of functions, which saves a write in later spawns.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
-                # Until queue space has been granted, the transaction is certain to fail, so omit its writes.
+                # An operand of 0 makes ``has_room`` fail, so the transaction only reads. Do not send its writes.
                 txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
@@ -382,7 +382,7 @@ class JobStore(ABC):
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
-        # A counter is written in the same transaction as a job's status, so they have the same revision.
+        # A counter changes together with a job's status. Note its revision, so that ``JobIndex`` waits for that job.
         for counter in counters:
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
@@ -489,7 +489,8 @@ class JobStore(ABC):
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
             if self.blocked_reason and cron.next_after(state.spans[-1][1]) < now_ms - RETENTION_MS:
-                return None  # The function was probably removed.
+                # The function has had no scheduled run for a week and has no worker, so it was probably removed.
+                return None
         is_overlapping = last is not None and not last.has_ended and 0 < next_ms <= now_ms
         overlap = describe_overlap(self.function, state.last_job_id) if is_overlapping else ""
         return JobSchedule(
@@ -514,7 +515,7 @@ class JobStore(ABC):
         steps: list[JobStep] = []
         if record.state is not JobState.DONE:
             steps = await self._recorded_steps(record)
-        # Read the final list of steps last, because the job may have finished during the reads above.
+        # A job that succeeds replaces its recorded steps with a timeline. That may have happened since the read above.
         timeline = await self.value(self.keys.timeline + record.uid)
         if timeline is not None:
             steps = msgspec.msgpack.decode(timeline, type=list[JobStep])
@@ -522,7 +523,7 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        # Workers of earlier formats do not update the ring buffer of recent steps.
+        # Workers before storage format 5 do not update the list of recent steps, so it may be stale after they ran.
         if record.worker_format >= FORMAT_5:
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
@@ -586,8 +587,8 @@ class JobStore(ABC):
     async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
         """Yield a job now, and whenever it or ``blocked_reason`` may have changed. Survives outages of the store.
 
-        A slow reader gets the latest state. ``seen`` saves the first read, unless the watch has already delivered a
-        later change.
+        A slow reader gets the latest state. ``seen`` is a snapshot that the caller has already read. If it is still
+        current, it replaces the first read from the store.
         """
         with self._waiting_for(self.keys.status + job_id) as waiter:
             revision = 0
@@ -613,9 +614,9 @@ class JobStore(ABC):
                     yield latest
 
     async def wait_if_just_spawned(self, job_id: str) -> None:
-        """Wait up to ``SHORT_JOB_S`` for the end of a job that has not changed since this node has queued it.
+        """If this node has just spawned the job, wait up to ``SHORT_JOB_S`` for it to end before the caller reads it.
 
-        A read at that time would find nothing new, and would compete with the worker's claim at the leader.
+        An immediate read would only find the job queued, and would delay the worker's claim at the Raft leader.
         """
         last_id, revision = self._last_spawn
         if job_id != last_id or not self._is_watching or self._watch_revision > revision:
@@ -705,7 +706,7 @@ class JobStore(ABC):
             self._watch_revision = status.mod_revision
             for waiter in self._waiters.get(status.key, ()):
                 waiter.status = status
-                # The change may come from a new worker, so read the list of workers again.
+                # The last read found no worker, but this change may come from a new one. Read the workers again.
                 if not self._workers:
                     waiter.must_read = True
                 waiter.wakeup.set()
@@ -766,7 +767,7 @@ class JobStore(ABC):
                     f"the answer has {len(data):,} bytes, but an early answer can have at most "
                     f"{MAX_EARLY_ANSWER_BYTES:,}: send it when job {job_id!r} asks"
                 )
-            # The version of this key counts the early answers.
+            # Each early answer rewrites this key, so the key's version in the store is the number of early answers.
             counter_key = self.keys.data(record) + JOB_ANSWER
             answer_key = counter_key + question_id
             conditions = (
@@ -788,7 +789,7 @@ class JobStore(ABC):
                 )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """Check that the worker has rejected this answer. The stored validation error may concern an earlier answer."""
+        """Whether the worker has rejected the answer: its key is deleted, but the job still asks the same question."""
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
         record, _ = self._decode(job_id, item_at(done, 0))

@@ -22,7 +22,7 @@ LOAD_BATCH: Final = 2000
 # only up to the maximum, because an offer that expires too early costs no more than a failed claim.
 OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
-# The queue does not count as idle for this long after a change.
+# The dispatcher reports the queue as idle to its workers only if the queue has not changed for this long.
 ACTIVE_S: Final = 0.5
 # While this many workers have yet to claim what they were offered, further offers are buffered, for at most
 # ``MAX_BUFFER_S``.
@@ -40,7 +40,7 @@ class _Session:
         self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        # These jobs were skipped, because no idle worker could run them. This worker can, once it has a free slot.
+        # This worker can run these jobs once it has a free slot. They were skipped because no idle worker could.
         self.skipped = deque[str]()
 
 
@@ -260,7 +260,7 @@ class JobDispatcher:
         self._flush_timer = None
         while self._buffered:
             self._send(next(iter(self._buffered)))
-        # Workers that are stalled or far away must not delay the next offers as well.
+        # Stop waiting for these workers' claims. A stalled worker would otherwise keep later offers buffered too.
         self._claiming.clear()
 
     def _offer_skipped_jobs(self) -> None:
@@ -317,8 +317,8 @@ class JobDispatcher:
             for job_id in reversed(expired):
                 self._withdraw(job_id)
             if expired:
-                # Make all workers request jobs again, which proves that they are responsive. Otherwise, an expired
-                # offer could go to one stalled worker after another.
+                # Offer nothing more to any worker until it asks for jobs again, which proves that it is responsive.
+                # Otherwise, the job could be offered to one stalled worker after another.
                 for session in list(self._available):
                     self._set_limit(session, session.offered)
                     self._unsent[session] = None

@@ -22,7 +22,7 @@ MAX_STARTUP_COOLDOWN_S: Final = 60.0
 class RatePermit(Struct, array_like=True, frozen=True):
     """The stored value of a rate-limit permit. Starting a job requires one permit."""
 
-    # This worker has claimed a job with the permit, and may not have started the job yet.
+    # This names the worker that has claimed a job with the permit, until that worker returns the permit.
     worker: str = ""
     written_ms: int = 0
 
@@ -84,7 +84,8 @@ class RateLimiter:
             return
         cooldown_s = self._cooldowns_s[key]
         if is_initial:
-            # Deduct the permit's age. Otherwise, daily restarts would block a limit of one job per day forever.
+            # The permit was used before this dispatcher started, so deduct the time since then. Otherwise, each restart
+            # would begin the cooldown again, and a long cooldown might never end.
             age_s = (self._store.runtime.wall_ms() - permit.written_ms) / 1000
             cooldown_s = min(cooldown_s, max(cooldown_s - age_s, MAX_STARTUP_COOLDOWN_S))
         self._cool_down(key, cooldown_s)
@@ -109,7 +110,10 @@ class RateLimiter:
 
 
 def cooldowns_s(limit: StartRate) -> list[float]:
-    """Return each permit's cooldown. It is at least a second, so that the store's latency hardly lowers the rate."""
+    """Return each permit's cooldown, such that all permits together allow the rate of ``limit``.
+
+    Each use of a permit also costs a store write. Cooldowns are at least a second, which makes that delay negligible.
+    """
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)
     return [limit.period_s / (share + 1 if number < remainder else share) for number in range(permits)]

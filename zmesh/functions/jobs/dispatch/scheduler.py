@@ -119,7 +119,8 @@ class Scheduler:
         store = self._store
         guards = unchanged(store.keys.schedule, self._state_revision), absent(store.keys.open + before.last_job_id)
         is_spawned = await store.spawn_scheduled(after.last_job_id, after.last_ms, guards, self._put(after))
-        # If the guards still hold, a job with this id already exists, and counts as this occurrence.
+        # Either a guard has failed, or a job with this run's id exists already. In the second case, mark the run as
+        # started, so that the schedule advances. In the first case, this write fails too.
         if not is_spawned:
             await store.strong.transact(Txn(guards, (self._put(after),)), store.timeout_s)
         elif after.skipped > before.skipped:

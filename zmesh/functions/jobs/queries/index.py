@@ -47,8 +47,8 @@ _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
 # Each of these buckets has the unfinished jobs that need a worker with a given storage format.
 _OF_FORMAT: Final = b"format %d"
-# A record without any of these fields is only in the bucket of its state, so it need not be decoded. In MessagePack,
-# 0xA6 begins a string of six bytes.
+# Only these fields put a job into further buckets, so a record is decoded only if its bytes match this pattern. 0xA6 is
+# MessagePack's prefix for a string of six bytes, and keeps ``worker_format`` from matching.
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 
@@ -290,7 +290,7 @@ class JobIndex:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
         elif record.wakes_ms and buckets == (_QUEUED,):
             buckets = (_TIMED,)
-            # The requested start time may be long before the job was created.
+            # A job with a start time in the past has been due only since it was created.
             due_ms = max(record.wakes_ms, record.created_ms)
             position = bisect_right(self._due_times, due_ms)
             if sign > 0:
@@ -316,6 +316,6 @@ class IndexedJobStore(JobStore):
         return JobIndex(self)
 
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
-        # No owner can reach its quota before the backlog is half full.
+        # An owner is over its quota when its jobs use more bytes than are free, which requires a half-full queue.
         if self.backlog.is_half_full:
             await self.index.check_quota(owner, new_id)

@@ -29,7 +29,8 @@ class FilledDefaults(msgspec.Struct, array_like=True):
     """What decoding has added to the arguments that the caller sent."""
 
     omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
-    whole: bytes = b""  # all arguments, if some of them cannot be restored from the payload and ``omitted``
+    # This encodes all arguments. It is set only if ``omitted`` is not enough, as for defaults inside a dataclass.
+    whole: bytes = b""
     completed: list[str] = []  # the names of the arguments to take from ``whole``
     set_orders: bytes = b""
 
@@ -61,7 +62,10 @@ def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) ->
 
 
 def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) -> dict[str, Any]:
-    """Decode the payload, and apply only the stored values that differ, so that pydantic's unset fields stay unset."""
+    """Decode the arguments, and replace those that differ from the stored values in ``completion``.
+
+    Equal arguments are left alone, because replacing a pydantic model would mark its unset fields as set.
+    """
     values = signature.read_arguments(payload)
     earlier = {}
     if completion.whole:
@@ -91,10 +95,12 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         elif _packed(value) is not None:  # skips defaults that cannot be serialized, such as a client
             completed.append(name)
     if completed:
-        # Only the completed arguments are taken from ``whole``, so a large document need not be stored again.
+        # ``whole`` must contain every argument, but only those in ``completed`` are read back. So truncate the large
+        # strings and bytes that the caller sent, instead of storing them twice.
         stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
         with suppress(Mismatch, InvalidArguments, TypeError):
-            # The copies are needed because ``record_arguments`` omits a parameter that holds its own default object.
+            # ``record_arguments`` omits a value that is the parameter's default object, so pass copies to get it
+            # stored.
             whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
             signature.restore_arguments(whole)
             completion.whole = whole
@@ -109,7 +115,8 @@ def _is_large_scalar(value: Any) -> bool:
 def _untyped(value: object) -> bytes | None:
     """Encode a value for decoding without its annotation. Returns None if that is impossible, as for a dataclass."""
     reader = reader_of(Any)
-    with suppress(Mismatch, ValueError):  # arrays cannot be compared
+    # Comparing NumPy arrays with ``==`` below raises ``ValueError``.
+    with suppress(Mismatch, ValueError):
         data = reader.record(value)
         restored = reader.restore(data)
         if type(restored) is type(value) and restored == value:

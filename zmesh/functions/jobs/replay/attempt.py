@@ -60,7 +60,7 @@ class AttemptContext:
         self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
         self.may_diverge = record.is_unblocked
-        # Only tests restart a job on purpose.
+        # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
         self.busy_replays = 0  # the number of scopes whose replay is advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time

@@ -35,9 +35,9 @@ T = TypeVar("T")
 class Claim:
     """One worker's right to write to one job.
 
-    Every write is conditional on the revision of the job's open key (the fence), so nothing changes once another worker
-    has claimed the job. That key is also rewritten under the same claim, when the job is cancelled or first needs
-    a later format. A write that finds this moves the fence, and is repeated.
+    Every write requires the job's key in the queue (its *open key*) to be unchanged, so writes fail once another worker
+    has claimed the job. That key also changes when the job is cancelled or needs a newer storage format. The claim is
+    still valid then, so the failed write is repeated with the key's new revision.
 
     Writes wait for as long as the store is unavailable. Once a job is cancelled, its status is no longer written.
     """
@@ -54,7 +54,7 @@ class Claim:
     ) -> None:
         self.job_id = job_id
         self.record = record  # may have changes that are not stored yet
-        # Every write requires the job's open key to have this revision, which acts as a fencing token.
+        # Every write requires the job's key in the queue to have this revision, which acts as a fencing token.
         self.revision = revision
         # This becomes true once the worker has finished the job, released it, or lost it to another worker.
         self.is_settled = False
@@ -210,7 +210,7 @@ class Claim:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     def _move_fence(self, failed: TxnDone) -> bool:
-        """Update the fence from the open key that a failed transaction has read. False if the claim has ended."""
+        """Update ``revision`` from the reads of a failed write. Returns False if this worker no longer owns the job."""
         entry = item_at(failed, 0)
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):
@@ -229,7 +229,8 @@ class Claim:
             first_error = error
 
         async def write() -> TxnDone:
-            # An outdated transaction will fail its revision check. Omit its writes, so that a full disk accepts it.
+            # If the claim has changed meanwhile, the transaction must fail its revision check. Send it without its
+            # writes, because a store with a full disk would refuse it before that check.
             is_outdated = self.is_settled or self.revision != revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
@@ -246,7 +247,7 @@ class Claim:
             return
         reason = f"the job is waiting for space to store a step or its result: {error}"
         self._disk_obstacle = reason[:MAX_OBSTACLE_CHARS]
-        # Set before the write, since the write may succeed without a reply.
+        # Assume that the write below succeeds, even if its reply is lost, so that a later write clears the message.
         self._stored_record = replace(self._stored_record, obstacle=self._disk_obstacle)
         changed = replace(self._stored_record, changed_ms=self._store.runtime.wall_ms())
         conditions = unchanged(self._open_key, self.revision), unchanged(self._status_key, self._stored_revision)

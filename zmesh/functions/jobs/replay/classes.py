@@ -38,7 +38,7 @@ def find_class(name: ClassName, function: object) -> type[Exception] | None:
         if _find_loaded(name) is None:
             _rerun_imports(function, module.partition(".")[0])
         return _find_loaded(name) or _find_unique_by_name(name)
-    # Each call of the enclosing function creates a new class of this name. The closures hold this job's class.
+    # A class that is defined in a function exists once per call. Find this job's copy in the step's closures.
     for each in _reachable_functions(function):
         for value in _closure_of(each):
             if _is_error_class(value) and (value.__module__, value.__qualname__) == (module, qualified_name):
@@ -60,7 +60,8 @@ def is_private_to(name: ClassName, function: object) -> bool:
         for each in _reachable_functions(function)
         if (each.__module__, each.__code__.co_qualname) == (module, owner)
     ]
-    # A defining function without a ``raise`` is a factory, which may return the same class to the job.
+    # If the function that defines the class never raises, it is probably a class factory. The job's code could get the
+    # same class from it and catch that, so the class is not private.
     return any(op.opname == "RAISE_VARARGS" for each in owners for op in dis.get_instructions(each))
 
 

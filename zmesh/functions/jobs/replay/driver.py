@@ -79,7 +79,8 @@ class Driver:
         # This heap has the operations whose recorded outcomes need not wait for their turn (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        # These held operations have no name yet: they may be recorded for another task, or with other arguments.
+        # The driver has yet to decide whether these held operations are new, or repeat a recorded call that came from
+        # another task or had other arguments. Until then, they have no name in the history.
         self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
@@ -258,7 +259,8 @@ class Driver:
         operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
-        # The write can be deferred if a replay would get the same outcomes without these entries.
+        # Outcomes are normally stored before the code sees them. The write can wait for a sleep, spawn or child result
+        # that overlapped with nothing, because repeating it after a crash gives the same outcome.
         can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation = self.finished[0]
@@ -291,7 +293,7 @@ class Driver:
                 return
             self._attempt.release_isolation()
         if self._attempt.restart is not None and operations and not self._would_repeat_step(operations):
-            # The restart needs a task outside the attempt, because it cancels this one.
+            # The restart cancels all tasks of the attempt, including the current one, so run it in a worker's task.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
         await self._slot.acquire()
         await self._clock.make_room()
@@ -438,11 +440,13 @@ class Driver:
             await self._settle()
 
     async def _wait_for_code(self, expected_s: float) -> bool:
-        """Wait for the job's code to make progress. Returns False on a timeout: the code is blocked on the replay."""
+        """Wait for the job's code to make progress. Returns False if it still waits for the replay at a timeout."""
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
-        if timeout_s is not None and self._clock.is_exact:  # a task that keeps setting timers must not extend the wait
+        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. Use one deadline
+        # for the event, and stop following the recorded wakeups once it is long past.
+        if timeout_s is not None and self._clock.is_exact:
             now = self._lifecycle.loop.time()
             self._deadline = self._deadline or now + timeout_s
             if now > self._deadline + timeout_s:
@@ -455,7 +459,8 @@ class Driver:
                         await self._wait_for_activity()
         finally:
             self._attempt.busy_replays += 1
-        if not self._activity.is_set():  # the timeout may have passed while something blocked the loop
+        # If the event loop was blocked, the job's code had no chance to run before the timeout. Let it run now.
+        if not self._activity.is_set():
             self._is_settled = False
             await self._settle()
         self._is_settled = not self._activity.is_set()
@@ -473,7 +478,7 @@ class Driver:
                 self._activity.set()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
-        """Match a completed sleep with a held sleep, so that changing its duration does not repeat it."""
+        """Give a recorded, finished sleep to a sleep that looks new, as it does after a deploy changes its duration."""
         if (
             entry.step.kind != OperationKind.SLEEP
             or entry.outcome is not EntryOutcome.RESULT
@@ -508,7 +513,8 @@ class Driver:
     async def _depart(self) -> None:
         """Handle a divergence from the history: run the held operations if that is safe, or block the job."""
         self.end_replay()
-        for operation in self._matched.values():  # the recorded run abandoned these, but this run awaits them
+        # The history says that the code gave up on these operations, but now it still awaits them. Treat them as new.
+        for operation in self._matched.values():
             if operation.entry is not None:
                 self.consume(operation.entry)
             self.hold(operation)
@@ -570,7 +576,8 @@ class Driver:
             if not differences:
                 return None
             nearest = min(differences, key=differences.__getitem__)
-            # A timer with another delay may be an outer timeout, within which the code has yet to set the recorded one.
+            # If the delay differs from the recorded one, this may be the outer of two nested timeouts. While tasks are
+            # still busy, wait for them to set the inner one, so that the wrong timeout does not fire.
             if differences[nearest] > TIMER_SLACK_US and source.function != SLEEP and not self._tasks.is_idle:
                 return None
             found[nearest] = None
@@ -594,7 +601,7 @@ class Driver:
     # -- naming operations that have another origin than before --------------------------------------------------------
 
     async def _name_remaining(self) -> None:
-        """Resolve the operations that have no name after the replay: match leftover entries, or run them as new."""
+        """After the replay, match the operations in ``_unnamed`` with leftover history entries, or run them as new."""
         self._is_settled = False
         await self._settle()
         has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
@@ -605,7 +612,7 @@ class Driver:
         await self._settle()
 
     def _name_recorded(self, entry: Entry | None) -> bool:
-        """Give the name of ``entry`` (if None, of any entry) to the matching operation. False if none matches."""
+        """Match one operation in ``_unnamed`` with ``entry``, or with any entry if None. Returns True on a match."""
         for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
             if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
                 continue
@@ -614,7 +621,7 @@ class Driver:
             recorded_arguments = {origin.arguments for origin in unclaimed.values()}
             changed = [origin for origin in reversed(waiting) if origin.arguments not in recorded_arguments]
             if entry is None and namesakes.is_stable and not self._history.required:
-                # After a retry, the tasks of a pool may take different items, so these calls count as new.
+                # A retried job may really make different calls. Do not give them results for other arguments.
                 changed = []
             for name, recorded in unclaimed.items():
                 if entry is None or name.text == entry.name:
@@ -628,10 +635,11 @@ class Driver:
     def _matching_origin(
         self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
     ) -> CallOrigin | None:
-        """Choose the waiting call that corresponds to a recorded call.
+        """Choose which of the waiting calls in ``origins`` repeats the call ``recorded``, or return None.
 
-        Equal arguments count most, because tasks may swap work. ``changed`` are the calls whose arguments match no
-        entry.
+        A call with the same arguments is preferred to a call from the same task, because tasks that share a queue may
+        take different items in each attempt. The fallback is ``changed``: the waiting calls whose arguments match no
+        call that is left in the history.
         """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]
@@ -644,7 +652,7 @@ class Driver:
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     async def _await_cancel(self) -> None:
-        """Cancel the job now that this scope's replay has ended. A step's scope waits for the job's scope to do it."""
+        """Deliver a pending cancellation after the replay. A step's driver waits for the job's driver to deliver it."""
         if self._recorder.id:
             self._resume_steps()
             self._attempt.busy_replays -= 1

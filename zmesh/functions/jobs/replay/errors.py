@@ -166,7 +166,10 @@ def _add_frames(recorded: RecordedError, error: BaseException) -> None:
 
 
 def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Yield the exception's attributes and notes, and the attributes of local classes, which a replay may not find."""
+    """Yield the exception's attributes and notes, as (name, value).
+
+    A replay may not find a class that is defined in a function, so its class attributes are included, as ".name".
+    """
     for kind in type(error).__mro__:
         for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
             with suppress(Exception):  # a property may raise anything
@@ -178,7 +181,8 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
 
 
 def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
-    if type(value) is Placeholder:  # a step has let a replayed exception escape
+    if type(value) is Placeholder:
+        # The exception was itself rebuilt by a replay, so store the placeholder's original record again.
         return _part_of(value)
     if isinstance(value, Exception) and depth:
         return RecordedPart(error=_recorded(value, depth - 1))
@@ -248,7 +252,10 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Create a stand-in for a missing class that the job cannot catch: a step's local class, or a cause's."""
+        """Create a stand-in for an exception class that cannot be found, with those of its bases that can.
+
+        Raises ``TypeError`` if an ``except`` clause of the job could name the class, since it would miss the stand-in.
+        """
         bases: list[type[Exception]] = []
         for name in classes:
             kind = find_class(name, self._function)

@@ -17,7 +17,7 @@ from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import Put
 from zmesh.state.strong.access_check import JOB_STEP, data_name
 
-# Entries that earlier versions must not read as steps, such as errors, are stored under this key prefix.
+# History entries such as errors use this key prefix, so that older workers do not mistake them for step results.
 JOB_EVENT: Final = "event "
 # The titles and labels of operations are truncated to this length in the history.
 MAX_LABEL_CHARS: Final = 100
@@ -76,16 +76,17 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # The name is a hash of ``digest`` and ``occurrence``, so it is the same in every attempt.
     name: str = ""
     tries: int = 0
-    # The alias is the operation's name in storage format 4. Its store key and nested names are derived from it.
+    # This is the name that storage format 4 gives the operation. Store keys use it, so older workers find the result.
     alias: str = ""
     # The scope is "" for the job's body. For a nested operation, it is the ``scope_id`` of the enclosing step.
     scope: str = ""
     label: str = ""  # the function's qualified name, for messages
     began: Position = START
     ended: Position = START
-    # This hash of the call as written lets a replay find the entry after a code change has altered ``digest``.
+    # This hashes the arguments as the code passed them, without defaults. If a deploy changes a default or renames a
+    # parameter, ``digest`` changes, and a replay finds the entry by this hash instead.
     spelling: bytes = b""
-    # This is a hash of ``JobOperation.identity``. Format 5 stores it only if ``spelling`` is set.
+    # This is a hash of ``JobOperation.identity``. In storage format 5, it is empty if ``spelling`` is empty.
     digest: bytes = b""
     set_orders: bytes = b""  # the iteration order of the sets in the result
     changes: bytes = b""  # what the step has changed in its arguments
@@ -97,14 +98,14 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def is_listed(self) -> bool:
-        """Whether the entry is stored as a step, which earlier versions read too. A sleep is, from when it begins."""
+        """Whether ``Job.steps`` lists the entry: a step or a question that has a result, or a sleep that has begun."""
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
 
     @property
     def needs_format_5(self) -> bool:
-        """Whether a worker of an earlier version, which sees only results, could take another path."""
+        """Whether this entry is a failure or another event that workers before storage format 5 would not replay."""
         return self.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
 
     @property
@@ -194,7 +195,7 @@ class ScopeHistory:
         self.progress = START
         self.cancelled_at: Position | None = None  # None if the job was not cancelled, or was retried since
         self.is_unblocked = False  # an operator has accepted a divergence
-        # This is false if a worker of format 5 has recorded an operation, since it does not store the calling task.
+        # This is false if the history has entries in storage format 5, which do not say which task made the call.
         self.has_origins = True
         # This maps the digest of an operation's identity to the names and origins of its recorded calls.
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
@@ -225,9 +226,9 @@ class ScopeHistory:
         for entry in entries:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
-                if (
-                    entry.step.kind != OperationKind.SLEEP
-                ):  # a retry keeps a sleep's deadline, but resets a question's deadline and a step's tries
+                # Drop the operation's saved state, so that a retried job gives a question a new deadline and a step
+                # all of its tries. Only a sleep keeps its deadline.
+                if entry.step.kind != OperationKind.SLEEP:
                     self._open.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
                 self._open[entry.of_try] = entry
@@ -262,7 +263,7 @@ class ScopeHistory:
                 self.has_origins = False
 
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
-        """Note what the replay expects for an entry, and return its events."""
+        """Return the replay events for an entry, and add the entry to ``required`` if the code must repeat it."""
         cut = min(rewound_to, unblocked_at)
         if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
             return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
@@ -275,7 +276,8 @@ class ScopeHistory:
             self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
-        # An unfinished sleep need not be replayed, because a deploy may have changed its duration.
+        # Do not make the replay wait for an unfinished sleep. If a deploy has changed the duration, the code starts a
+        # sleep with a different name, and never the recorded one.
         if not has_effects and entry.outcome is EntryOutcome.OPEN:
             return []
         if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
@@ -299,7 +301,7 @@ class ScopeHistory:
         return self._open.get(of_try)
 
     def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
-        """The identity digest for a call. If a code change has altered it, the recorded digest is used."""
+        """Return the digest under which a call was recorded, which differs from ``digest`` if its defaults changed."""
         recorded = self._digests.get(spelling)
         return digest if recorded is None or digest in recorded else min(recorded)
 
@@ -370,9 +372,9 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
 
 
 class _Cuts:
-    """An index of the ``REWOUND`` or the ``UNBLOCKED`` entries of a history.
+    """Finds the parts of a history whose order a replay need not follow, because the job was retried or unblocked.
 
-    Each such entry is a *cut*: the recorded order from its ``began`` to its ``ended`` no longer binds a replay.
+    Each ``REWOUND`` or ``UNBLOCKED`` entry marks one such part, called a *cut*, from its ``began`` to its ``ended``.
     """
 
     def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
@@ -381,15 +383,15 @@ class _Cuts:
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
 
     def after(self, position: Position) -> Position:
-        """The earliest beginning of the cuts that were made after a position; ``NEVER`` if there is none."""
+        """Return the earliest ``began`` of the retries or unblocks recorded after ``position``, or ``NEVER``."""
         return self._earliest[bisect_right(self._ends, position)]
 
 
 class LegacyResults:
-    """The entries of formats 3 and 4 that this attempt has not replayed, of all scopes.
+    """The step results that older workers (storage formats 3 and 4) recorded, and this attempt has not replayed yet.
 
-    These entries are ordered only by timestamp, and failed steps were not recorded. So an unrecorded step counts as a
-    divergence only if an unreplayed result has the same function name.
+    Those workers did not record failures, so a step without an entry may simply have failed. Such a step counts as a
+    divergence only if an unreplayed result has the same function name, which suggests that its arguments have changed.
     """
 
     def __init__(self) -> None:

@@ -37,9 +37,10 @@ DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by 
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 BATCH_BYTES: Final = 256 * KIB  # limits a transaction, unless a single value is larger
 STATUS_INTERVAL_S: Final = 0.2  # the minimum interval between background writes
-# A caller of an earlier version that retries a job makes it visible to workers of format 5 again, and those check no
-# format number. They do decline a job whose stored defaults they cannot decode. So in format 6, the value of
-# ``JOB_DEFAULTS`` is an array of five: four elements with an argument that no function has, and the real value.
+# This prefix of the ``JOB_DEFAULTS`` value keeps workers of storage format 5 from running a job of format 6. They can
+# see such a job after an older caller retries it, and they check no format number. But they decline a job whose
+# defaults they cannot decode, so the prefix names an argument that no function has. The real value replaces the array's
+# final None.
 FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
     [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
 )[:-1]
@@ -58,7 +59,7 @@ class Group:
 
     def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
         self.writes = writes
-        # A group of outcomes that the job's code has not seen yet is dropped if the job is cancelled.
+        # The writes store outcomes that the job's code has not seen yet. They are dropped if the job is cancelled.
         self.is_outcome = is_outcome
         self.is_dropped = False
 
@@ -90,7 +91,7 @@ class JobJournal:
         self._groups: deque[Group] = deque()
         self._added = 0  # the number of groups that were queued
         self._written = 0
-        # No operation may start until ``_written`` has reached this number.
+        # No operation may start until this many groups of writes are stored (see ``add_barrier``).
         self._barrier = 0
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
@@ -114,7 +115,8 @@ class JobJournal:
             entry = decode_entry(stored.value)
             if entry.name:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                if entry.needs_format_5:  # a caller of an earlier version may have erased the record's format
+                # Require the format again: if an older zmesh has rewritten the job's record, that field is lost.
+                if entry.needs_format_5:
                     self._claim.require_format_5()
             else:
                 self.legacy.add(name, entry, stored.create_revision)
@@ -186,7 +188,7 @@ class JobJournal:
         return Put(self.prefix + name, value)
 
     def require_format_6(self) -> None:
-        """Keep workers of earlier formats from running the job. Call this before adding what they would misread."""
+        """Keep workers that lack storage format 6 from running the job. Call this before storing such data."""
         if not self._is_format_6:
             self._is_format_6 = True
             self._claim.update(format=JOB_FORMAT)
@@ -222,7 +224,10 @@ class JobJournal:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job must flush before it continues: a barrier is unwritten, or its status says "suspended"."""
+        """Whether the job must flush before it continues.
+
+        That is the case if writes from ``add_barrier`` are still queued, or the store shows the job as suspended.
+        """
         return self._written < self._barrier or self._claim.is_stored_as_suspended
 
     async def flush(self) -> None:

@@ -98,14 +98,15 @@ class Lifecycle:
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
         if self._main is not None and self.state is not AttemptState.STOPPED:
-            while self._main.cancelling():  # before Python 3.13, a TaskGroup that fails leaves a cancellation too
+            # Several cancellations may be pending: before Python 3.13, a failed TaskGroup leaves one behind.
+            while self._main.cancelling():
                 self._main.uncancel()
         self._main = None
 
     def _cancel_main(self) -> None:
-        """Cancel the function's task, unless it is the caller, which raises ``CancelledError`` itself.
+        """Cancel the task that runs the job's function, unless that is the current task.
 
-        A second cancellation would interrupt a later write.
+        The current task raises ``CancelledError`` itself. A pending ``cancel()`` would interrupt its next store write.
         """
         if self._main is not None and self._main is not asyncio.current_task(self.loop):
             self._main.cancel()

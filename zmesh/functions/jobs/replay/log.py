@@ -111,7 +111,8 @@ class AttemptLog:
         attempt = self._attempt
         if attempt is None or self.is_flushed:
             return
-        # Count the log in the status now, because a caller that cancels the job reads the job's size from there.
+        # Before the first write, add the log's maximum size to the job's status. A caller that cancels the job takes
+        # the job's size from the status, and would otherwise miss the log.
         if not self._written_bytes:
             attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
             attempt.journal.flush_soon()

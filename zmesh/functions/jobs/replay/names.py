@@ -1,4 +1,4 @@
-"""The names of a job's operations, idempotency keys and child jobs. They are a stored format."""
+"""Derives names for a job's operations, idempotency keys and child jobs. Stored jobs depend on these exact hashes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class CallOrigin(NamedTuple):
 
     # This is the ``ScopeTask.path`` of the calling task, an id that is the same in every attempt.
     task: bytes = b""
-    arguments: bytes = b""  # a hash of the arguments that are not part of the identity
+    # This hashes the arguments of a step with an explicit id. It is empty for other operations.
+    arguments: bytes = b""
     # This counts the earlier calls with the same identity that the task has made.
     ordinal: int = 0
 
@@ -75,8 +76,8 @@ class Names:
     def give_back(self, name: Name) -> None:
         """Release the name of a failed or abandoned step, so that the next identical step reuses it.
 
-        All tries of a retry loop thus have one name. When a retry of the job forgets the errors, the first try finds
-        the result of the last.
+        All tries of a retry loop thus have one name. If the whole job is retried and the recorded errors are dropped,
+        the loop's first try finds the result of the try that succeeded, and the step does not run again.
         """
         self._unused.setdefault(name.digest, deque()).append(name._replace(tries=name.tries + 1))
 
@@ -90,10 +91,10 @@ class _Retry(NamedTuple):
 
 
 class Namesakes:
-    """Assigns names to operations of equal identity, which tasks may reach in a different order in each attempt.
+    """Assigns history names to identical operations, such as the same step called by several tasks.
 
-    A new operation gets the next free occurrence number. Its entry stores its ``CallOrigin``, and a replay gives the
-    name to the call with that origin. If there is no such call, the driver picks another with ``best_match``.
+    The tasks may make their calls in a different order in each attempt. So a new call gets the next free number, and
+    its ``CallOrigin`` is recorded. A replay gives the name to the call with that origin, or else to the ``best_match``.
     """
 
     __slots__ = (
@@ -113,9 +114,10 @@ class Namesakes:
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
         # This is true if more than one task makes this call.
         self.is_shared = False
-        # This is true once a replayed call has had its recorded arguments, so arguments can be used for matching.
+        # This is true once a replayed call had the same arguments as in the history, so they do not vary by attempt.
         self.is_stable = False
-        # This is true if the last replayed call came from its recorded task with other arguments, such as a timestamp.
+        # This is true if the last replayed call came from the same task as in the history, but with different
+        # arguments. The arguments then probably contain something that varies by attempt, such as a timestamp.
         self._is_volatile = False
         self.digest = digest
         self._occurrence = 0
@@ -154,22 +156,25 @@ class Namesakes:
         if recorded is not None and recorded in own:
             return self._claim_if_certain(recorded, origin)
         for retry in self._retries:
-            # A retry loop may start a task for each try, as ``wait_for`` does.
+            # A retry loop may run each try in a new task, as ``wait_for`` can. So a task that was created after the
+            # failure, and passes the same arguments, also counts as the next try.
             is_next_task = task_number > retry.tasks and origin.arguments == retry.origin.arguments
             if origin.task == retry.origin.task or is_next_task:
                 self._retries.remove(retry)
                 return retry.name
-        # A retry of the job skips failed tries, which shifts the ordinals. But a call that has left no entry was
-        # interrupted, and must not take the name of a later one.
+        # A retried job skips its failed tries, so the task's calls may be numbered differently than in the history.
+        # Fall back to the task's first unused name. The exception is an unrecorded call that comes before that name's
+        # call: it was interrupted, and must run again instead of getting the later call's result.
         if own and (recorded is not None or self._recorded[own[0]].ordinal < origin.ordinal):
             return self._claim_if_certain(own[0], origin)
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
-        """Claim a recorded name, unless different arguments suggest that tasks have swapped their work."""
+        """Give a recorded name to the call ``origin``, or return None if the name may belong to another task's call."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
-            # The arguments differ in every attempt. Decide here, since the driver could take seconds to agree.
+            # The arguments seem to vary by attempt, so accept the name unless they belong to another recorded call.
+            # Returning None would leave the match to the driver, which may wait for seconds first.
             is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
@@ -222,7 +227,10 @@ class Namesakes:
 
 
 def best_match(recorded: CallOrigin, origins: Sequence[CallOrigin]) -> CallOrigin | None:
-    """Match a recorded origin by task, by task position, or as the only candidate. None if that is ambiguous."""
+    """Pick the call in ``origins`` that best matches a recorded call. Returns None unless one task fits best.
+
+    A call from the same task is best, then one from the same position in the task tree, and then any other.
+    """
     same_task = [origin for origin in origins if origin.task == recorded.task]
     same_position = [origin for origin in origins if origin.task[-POSITION_BYTES:] == recorded.task[-POSITION_BYTES:]]
     best = same_task or same_position or origins

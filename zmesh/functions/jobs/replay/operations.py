@@ -86,20 +86,20 @@ class Outage:
         self._lost_workers = 0
 
     def covers(self, error: NetworkError) -> bool:
-        """Whether to retry after this error. Retries after ``PeerLost`` are limited: the call may crash workers."""
+        """Whether to retry after this error. ``PeerLost`` has few retries, in case the call itself crashes workers."""
         if isinstance(error, PeerLost):
             self._lost_workers += 1
             return error.may_repeat and self._lost_workers < self._attempt.context.max_crashes
         return isinstance(error, MinorityPartition | UnknownAgent)
 
     async def wait(self, error: NetworkError) -> None:
-        """Pause before the next try. At the limit, raise the first error, which a call outside a job would raise."""
+        """Sleep before the next try. If the user's timeout has run out by then, raise the error of the first try."""
         self._first_error = self._first_error or error
         self._waits += 1
         self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
         left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
         pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
-        # The pauses are counted as well as the real time, because a replay skips them.
+        # A replay skips this sleep, so the clock alone would allow extra tries. Deduct the pause from the limit too.
         self._left_s = left_s - pause_s
         await asyncio.sleep(pause_s)
         if self._left_s <= 0:
@@ -134,7 +134,8 @@ class StepOperation(Work):
         attempt = scope.attempt
         step = self._step
         if self.arguments:
-            # Yield, so that steps that start together are all named before one of them changes a shared argument.
+            # Let the other steps of a ``gather`` start first. A step's name in the history is a hash of its arguments,
+            # so it must be computed before this step changes an argument that they share.
             await asyncio.sleep(0)
         try:
             returned = await self._call_until_it_returns(scope)
@@ -183,7 +184,8 @@ class StepOperation(Work):
                         continue
                     if failures >= policy.retries or isinstance(error, (Unstorable, *attempt.context.server.raises)):
                         raise
-                    # The next try replays the nested steps, so it must start with the same arguments.
+                    # Undo this try's changes to the arguments. Otherwise, the next try would call its nested steps with
+                    # different values, and would not find their recorded results.
                     if attempt.journal.entries_of(self.scope_id):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
@@ -217,7 +219,10 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """Identify the sleep by its duration only if that is round, since a computed one may vary by attempt."""
+        """Name the sleep after its duration, if that has at most two decimals.
+
+        A duration such as ``deadline - time.time()`` differs in each attempt, so a replay would not find its entry.
+        """
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
         self.identity = b"sleep %.2f" % seconds if is_round else b"sleep"
@@ -277,7 +282,8 @@ class InputOperation(Work):
         if question.id is None:
             self.writes = (Delete(key),)
         async with attempt.slot.waiting():
-            # The answer may have been sent in advance, or before a deadline that has passed since.
+            # Look for an answer before asking. It may have been sent in advance, or while no worker ran the job, and
+            # then it counts even if the deadline has passed since.
             if question.id is not None or self.opened is not None:
                 answer = await self._read_answer(attempt, key, question_id)
                 if answer is not None:
@@ -416,7 +422,7 @@ class ChildOperation(Work):
     kind = OperationKind.CHILD
 
     def __init__(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> None:
-        """``path`` is "FUNCTION/ID". ``form`` distinguishes the encodings of its result."""
+        """``path`` names the awaited job as "FUNCTION/ID". ``form`` names the encoding that ``fetch`` returns."""
         self.title = path
         self.label = path
         self.identity = f"child {form} {path}".encode()

@@ -41,9 +41,9 @@ class JobOperation:
     label: str  # shown in error messages
     identity: bytes
     legacy_identity: bytes | None = None  # the identity that workers of earlier versions use
-    # This encodes the call as written, by which a replay recognizes it if a code change has altered ``identity``.
+    # This encodes the arguments without defaults, so a replay recognizes the call after a deploy changes a default.
     spelling: bytes | None = None
-    # The fingerprint covers the arguments that are not part of ``identity``.
+    # A step with an explicit id has no arguments in ``identity``. This encodes them, to tell such calls apart.
     fingerprint = b""
     # These checksums, keyed by argument path, let a divergence message say which argument differs.
     checksums: Mapping[str, int] = {}
@@ -134,7 +134,8 @@ class Recorder:
             operation.legacy_name is None or operation.legacy_name.text != operation.alias
         ):
             self._attempt.claim.require_format_5()
-        if not operation.is_alone:  # workers of earlier versions do not replay the order
+        # Overlapping operations must be replayed in their recorded order, which workers before format 5 cannot do.
+        if not operation.is_alone:
             self._attempt.claim.require_format_5()
         if operation.is_shared:
             self._journal.require_format_6()
@@ -187,7 +188,7 @@ class Recorder:
         return True
 
     def announce(self) -> bool:
-        """Record that this scope's step has begun, so that a replay requires it. Returns whether it wrote an entry."""
+        """Record in the parent scope, at most once, that this scope's step has begun. Returns True if it did so now."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
             return False
         self._parent.note_open(self._step, b"")
@@ -227,7 +228,8 @@ class Recorder:
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
-        self.clock.log = None  # a retry would discard these wakeups anyway
+        # Drop the timers and threads that fired since the last entry, because a retry would not replay them.
+        self.clock.log = None
         if self.has_entries:
             self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
         return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)

@@ -109,7 +109,9 @@ class Scope:
         self._history = self._recorder.history
         if parent is None or step is None:
             self._names = Names(self.attempt.claim.record.uid)
-        else:  # as in format 4, so that idempotency keys and children keep their names across an upgrade
+        else:
+            # Derive nested names exactly as storage format 4 did. Otherwise, an upgrade would change the idempotency
+            # keys and child ids of a running job.
             tries = (step.legacy_name or step.name).tries
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
@@ -153,7 +155,7 @@ class Scope:
         return self._names.take(identity).text
 
     def key_for(self, identity: bytes, operation: Work) -> str:
-        """The key that ``next_key`` would return for the operation's occurrence number."""
+        """Return the key that ``next_key(identity)`` gives on its Nth call, where N is the operation's occurrence."""
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
@@ -176,7 +178,9 @@ class Scope:
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
         if key.is_alone:
             key.name = namesakes.take_next()
-        else:  # this call cannot wait for the driver, so call order decides if all other tasks are idle
+        else:
+            # Prefer the key that the history has for this task. If there is none, use the next free key, but leave the
+            # recorded keys alone while other tasks are busy and may still ask for them.
             taken = namesakes.take(key.origin, task.number)
             key.name = taken or (namesakes.take_next() if self._tasks.is_idle else namesakes.take_new())
         self._on_loop(partial(self._note_key, key))
@@ -195,7 +199,8 @@ class Scope:
             self._journal.add_barrier()
 
     def _announce(self) -> None:
-        # Recording that the step has begun fixes its stored name, so that its idempotency keys survive a deploy.
+        # Idempotency keys are derived from the enclosing step's name. Store that name now, so that the step gets the
+        # same keys if it runs again after a deploy that would have renamed it.
         if self._recorder.announce():
             self._journal.flush_soon(0.0)
 
@@ -302,7 +307,7 @@ class Scope:
             del value  # avoids a reference cycle through the traceback
 
     async def _await_name(self, operation: Work) -> None:
-        """Let the driver name an operation that may match an entry from another task, or with other arguments."""
+        """If it is unclear which recorded call an operation repeats, wait for the driver to decide that."""
         if operation.namesakes is not None and not operation.name.text:
             self._driver.hold(operation)
             await self._driver.park(operation)
@@ -370,7 +375,8 @@ class Scope:
         """Return the operation's recorded outcome, if any, and set its ``alias`` and ``opened`` attributes."""
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
-            operation.legacy_name = None  # the name comes from another task's failed try
+            # The format 4 name was released by another task's failed try, so its entry is not this operation's.
+            operation.legacy_name = None
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
         if entry is not None and self._has_origins and self._history.is_late(entry):
@@ -396,7 +402,7 @@ class Scope:
         return entry
 
     def _inherit(self, operation: Work, late: Entry) -> None:
-        """Let this try take over an abandoned try's result, so that the history shows when the code saw it."""
+        """Reuse the result of an earlier try that finished after it was abandoned, if the arguments match."""
         operation.alias = late.alias
         operation.is_counted = True
         if late.origin.arguments == operation.origin.arguments and not late.changes:
@@ -458,7 +464,10 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Record the start of an operation that may depend on a race, so that a replay must take the same branch."""
+        """Record that an operation starts, if a race among timers or tasks may have led the code to it.
+
+        Otherwise, the race could end differently after a crash, although the operation has already had its effects.
+        """
         is_raced = self._recorder.note_wakeups() or operation.is_shared
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
             self._recorder.note_open(operation, b"")
@@ -561,7 +570,7 @@ class Scope:
             )
 
     def _room_for_changes(self, outcome_bytes: int) -> int:
-        """The bytes available for argument changes. Half of a history is reserved for results, which must fit."""
+        """Return the bytes left for recording argument changes. Half of the history's limit is reserved for results."""
         return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._journal.data_bytes)
 
     def _record_changes(self, operation: Work, outcome_bytes: int = 0) -> None:
@@ -589,7 +598,8 @@ class Scope:
                 f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        # Only a result updates the baselines, because a retry of the job may discard any other outcome.
+        # Later changes are stored relative to the snapshots that ``advance`` updates. A retry of the job may drop a
+        # failure's entry, so only a result may update them.
         if entry.outcome is EntryOutcome.RESULT:
             operation.watch.advance()
 

@@ -13,9 +13,9 @@ from zmesh.messaging.rpc.slots import Slots
 class JobSlot:
     """Counts the runnable parts of a job, and releases the job's concurrency slot when the count reaches zero.
 
-    A scope counts while it has no open operation, and an operation counts unless it waits. A thread counts unless it
-    waits for the mesh. Whoever passes work on calls ``hold`` for the next part before ``release`` for the last, so that
-    the slot is not lost in between. An attempt starts with a slot.
+    The parts are the job's code, its operations and its threads. Each calls ``hold`` when it can run, and ``release``
+    when it waits or ends. When one part wakes another, the ``hold`` must come before the ``release``, or the count
+    would briefly be zero and the slot would be lost. An attempt starts with a slot.
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:

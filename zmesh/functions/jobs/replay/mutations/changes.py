@@ -55,7 +55,8 @@ class ObjectPatch(msgspec.Struct, array_like=True):
     kind: str
     # These are the numbers of items or attributes in the object before and after the change.
     sizes: tuple[int, int]
-    is_optional: bool  # the object may be a client or a cache, so a replay may skip this patch
+    # If true, the object may be an API client or a cache, so a replay continues even if this patch fails.
+    is_optional: bool
     edit: bytes = b""
     # If the change could not be encoded, this is the error message, and ``edit`` is empty.
     problem: str = ""
@@ -65,7 +66,8 @@ class RecordedChanges(msgspec.Struct, array_like=True):
     digest: bytes  # a hash of all patches
     patches: list[ObjectPatch]
     is_shared: bool  # another running step had one of these objects in its arguments
-    problem: str = ""  # why the patches are missing
+    # If ``patches`` had to be left out, for example because of their size, this says why.
+    problem: str = ""
 
 
 class Unrestorable(Exception):
@@ -116,7 +118,8 @@ class ArgumentWatch:
     ) -> None:
         self.has_started = False
         self.has_finished = False
-        # This is true if a replay has restored changes that this step may have made, so rerunning it is unsafe.
+        # This becomes true when a replay restores a concurrent step's changes to an argument that this step shares.
+        # Some of them may have been made by this step, so running it again could apply them twice.
         self.is_entangled = False
         self._objects = objects
         self._name = name
@@ -200,7 +203,7 @@ class ArgumentWatch:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def finish(self, room_bytes: int) -> bytes:
-        """Record the changes of a finished step. If steps finish together, only the first stores shared changes."""
+        """Return a finished step's encoded changes. Omit the patches while another finished step is storing them."""
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
         return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
@@ -296,7 +299,7 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
-        # This call refreshes the cached contents, including those of new objects, which ``advance`` uses.
+        # The result is unused. The call caches the restored contents in ``_present``, where ``advance`` reads them.
         self._patches(self._changed())
 
     def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:

@@ -1,7 +1,7 @@
 """The stored form of a change to one object in a step's arguments (docs/spec/15-jobs.md).
 
-An *edit* has only the parts that are new. It refers to objects that the arguments already had by their paths, so a
-replay keeps their identity, and a conversation that grows is stored once.
+An *edit* has only the parts that are new, and refers to existing objects by their paths in the arguments. So a replay
+reuses those objects instead of copying them, and a list that each step appends to is not stored again by each step.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _snapshots() -> Snapshots:
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
-    """Find a loaded class with fields, such as a dataclass. A local class needs an instance in the arguments."""
+    """Find a loaded class with fields by name. If its module lacks it, search the classes of the step's arguments."""
     found: Any = sys.modules.get(module)
     for name in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(name)
@@ -133,7 +133,7 @@ class EditWriter:
 
 
 def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
-    """The keys that have kept their order. An edit removes the others, and adds them at the end."""
+    """Return the dict keys that are still in their old order. An edit appends all other keys, to reorder them."""
     remaining = iter(before)
     return {key for key in after if key in remaining}
 
@@ -143,7 +143,7 @@ class EditReader:
 
     def __init__(self, known: Known) -> None:
         self._known = known
-        # Edits refer to the objects that the step has created by the numbers that ``EditWriter`` gave them.
+        # This maps the number that ``EditWriter`` gave each new object to the rebuilt object, for later edits to use.
         self._new: dict[int, Any] = {}
 
     def edited(self, before: Contents, edit: list[Any]) -> Any:

@@ -23,7 +23,7 @@ MICROSECONDS: Final = 1_000_000  # per second
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-# This marks a direct ``call_later`` or ``call_at``. Any ``WakeupSource.function`` besides these three is a timeout.
+# A timer that the job's code sets with ``call_later`` or ``call_at`` has this kind. All further kinds are timeouts.
 CALLBACK: Final = "callback"
 
 
@@ -69,9 +69,11 @@ class ScopeClock:
         # An exact replay fires the recorded wakeups. An approximate one fires timers by their due times instead.
         self.is_exact = False
         self.is_closed = False
-        # Until the scope starts its first operation, wakeups fire without a pause for the code to react.
+        # This becomes true when the scope starts its first operation. Before that, a timer cannot race with an outcome,
+        # so timers fire without the usual pause of ``SETTLE_TICKS`` between them.
         self.has_operations = False
-        # While operations are waiting for the replay, timeouts that expire in real time are held back.
+        # This is true while operations wait for the replay. Timeouts then do not fire in real time, so that a slow
+        # replay cannot time out a step that originally succeeded.
         self.has_waiting_operations = False
         self.log: WakeupLog | None = None  # the wakeups that are not recorded yet
         # This callback wakes the driver during an exact replay, when a timer, a thread or a task changes state.
@@ -88,7 +90,7 @@ class ScopeClock:
 
         # These timers were set since the replay last moved the clock, and have no ``due_us`` yet.
         self._undated: list[Wakeup] = []
-        # This heap has the timers that a replay fires by their due time, rather than from a recorded wakeup.
+        # A replay fires the timers in this heap when they are due, because the history does not say when they fired.
         self._timers: list[tuple[int, int, Wakeup]] = []
         self._numbers = count()
 
@@ -148,9 +150,10 @@ class ScopeClock:
     # -- taking turns with outcomes ------------------------------------------------------------------------------------
 
     async def make_room(self) -> None:
-        """Wait until the code has reacted to fired timers and threads, and delay others so an outcome can be next.
+        """Wait until an operation's outcome can be delivered, and briefly hold back timers and finished threads.
 
-        If the code's reactions to a wakeup and an outcome overlapped, no recorded order could reproduce them.
+        The job's code first finishes reacting to timers and threads that have fired. If it reacted to one of those and
+        to the outcome at once, the history would have no order that a replay could reproduce.
         """
         self._is_outcome_waiting = True
         try:
@@ -192,7 +195,10 @@ class ScopeClock:
         self.on_change = on_change
 
     def approximate(self) -> bool:
-        """Switch to an approximate replay. Returns whether pending wakeups may now let the code continue."""
+        """Stop following the recorded wakeups, and fire timers by their due times for the rest of the replay.
+
+        Returns True if the mode has changed and a timer or thread is pending, so that the job's code may now continue.
+        """
         if not self.is_exact:
             return False
         self._date_timers(self._last_us)
@@ -218,7 +224,7 @@ class ScopeClock:
                     self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
-        """Start the newly set timers at ``time_us``, the recorded start of the operation that they time out."""
+        """Count the delays of new timers from ``time_us``, the recorded start of the operation that just began."""
         self._date_timers(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
@@ -233,7 +239,7 @@ class ScopeClock:
         return False
 
     def next_among(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
-        """The wakeup of these sources that is due first."""
+        """Return the earliest pending timer or finished thread that belongs to one of ``sources``, or None."""
         self._date_timers(self._last_us)
         wanted = (
             wakeup
@@ -254,7 +260,7 @@ class ScopeClock:
         self._date_timers(self._last_us)
 
     def seconds_until(self, time_us: int) -> float:
-        """How long the code may take to reach a recorded time. This allows for sleeps that are now longer."""
+        """Return the seconds until the recorded time ``time_us``, or the longest pending sleep if that is longer."""
         timers = [*self._undated, *(timer for _, _, timer in self._timers)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS

@@ -25,13 +25,13 @@ from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
 HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
-# These modules call the event loop on behalf of their callers.
+# When a hook looks up the stack for the code that set a timer or created a task, it skips these modules' frames.
 ASYNCIO_API: Final = frozenset(
     f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
 )
 # This maps an asyncio function to the kind of timer that it sets. Timers of other functions are called "timeout".
 TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
-# The functions that put their argument into a set before they create tasks, with the name of that argument.
+# These functions implement ``asyncio.as_completed``. Each maps to its parameter that holds the awaitables.
 AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 # A task's creation number fills the low bits of its hash, because those decide the iteration order of a set.
 ORDINAL_BITS: Final = 20
@@ -41,7 +41,7 @@ class TaskTree:
     """The running tasks of one scope."""
 
     def __init__(self, clock: ScopeClock, seed: str) -> None:
-        """``seed`` avoids hash collisions between the tasks of different jobs, which asyncio keeps in one set."""
+        """``seed`` is mixed into each task's hash, so that tasks of different jobs do not collide in asyncio's sets."""
         self.clock = clock
         self.seed = seed
         # The running tasks are keyed by ``ScopeTask.path``.
@@ -67,9 +67,9 @@ class TaskTree:
 class ScopeTask:
     """One task of a job's code.
 
-    Its *path* is the same in every attempt, however the tasks interleave. The path is a hash of its parent's path, of
-    its coroutine's name, and of how many such tasks the parent has created before. A second hash follows, of those
-    numbers alone, which survives renaming. The task that runs the scope's body has the empty path.
+    Its *path* is an id that is the same in every attempt, however the tasks interleave. The first part hashes the
+    parent's path, the coroutine's name, and how many tasks of that name the parent has created before. The second part,
+    the *position*, hashes only the counts, so it survives a rename. The scope's main task has the empty path.
     """
 
     def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
@@ -103,7 +103,9 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        if ordinal:  # a first child keeps its parent's position, so wrapper tasks change nothing
+        # The first child inherits its parent's position hash. So wrapping a call in an extra task, as ``wait_for`` may
+        # do, keeps the position by which a replay finds the call.
+        if ordinal:
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
         self.tree.created += 1
@@ -121,7 +123,8 @@ class ScopeTask:
 
 
 JOB_TASK: Final[ContextVar[ScopeTask | None]] = ContextVar("zmesh_job_task", default=None)
-# This tells ``Context.emit`` where a value comes from. Unlike other context variables, ``run_in_executor`` copies it.
+# This tells ``Context.emit`` which job and step is emitting a value. asyncio does not pass context variables to an
+# executor's threads, so ``LoopHooks.run_in_executor`` sets this variable in the thread.
 OUTPUT_SOURCE: Final[ContextVar[object]] = ContextVar("zmesh_job_output", default=None)
 
 
@@ -137,7 +140,7 @@ class _StableTask(asyncio.Task[Any]):
 
 
 class _StableFuture(asyncio.Future[Any]):
-    """A future that asyncio has created for a job's code, such as that of ``shield``. It hashes like a task."""
+    """A future with the same hash in every attempt, so that sets such as those of ``asyncio.wait`` keep their order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: ScopeTask, function: str) -> None:
         self._stable_hash = owner.hash_of(owner.next_ordinal(f"future of {function}"))
@@ -178,7 +181,7 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
     @staticmethod
     def _on_end(error: BaseException) -> None:
-        # The traceback includes the frame of ``send`` or ``throw``, which forms a reference cycle with the error.
+        # The error and the frame of ``send`` or ``throw`` form a reference cycle, so clear the frame's locals.
         if not isinstance(error, StopIteration):
             asyncio.get_running_loop().call_soon(release_locals, error)
         if isinstance(error, SystemExit | KeyboardInterrupt):
@@ -203,7 +206,8 @@ def _asyncio_frames() -> list[FrameType] | None:
         if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
             frames.append(frame)
             frame = frame.f_back
-        elif frame.f_code.co_name.startswith(LABEL_PREFIX):  # the job's task runs an asyncio coroutine directly
+        elif frame.f_code.co_name.startswith(LABEL_PREFIX):
+            # This is zmesh's wrapper of a job's task, reached for code like ``create_task(asyncio.sleep(1))``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -280,7 +284,8 @@ class LoopHooks:
     def create_future(self) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
-        # Libraries use events to wait for I/O, so a task that waits for one is not idle.
+        # A task that awaits a ``_StableFuture`` can count as idle. Libraries use ``Event`` and ``Condition`` to wait
+        # for I/O, which must not count as idle, so those get an ordinary future.
         if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
             return self._create_future()
         return _StableFuture(self._loop, task, frames[-1].f_code.co_name)
@@ -324,7 +329,8 @@ class LoopHooks:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
         if frames is not None and executor is None:
-            # This wrapper must be the innermost: ``task_stack`` finds the thread by the argument of ``run_call``.
+            # Add a labelled frame, by which ``task_stack`` finds this job's thread for a stack dump. It looks at the
+            # argument of ``run_call``, so no other wrapper may come between that and ``func``.
             func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)

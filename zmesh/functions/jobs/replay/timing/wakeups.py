@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-# An entry keeps the order of this many groups. Earlier wakeups are only counted, so polling cannot fill the history.
+# A history entry keeps the order of this many ``WakeupGroup`` objects, and only counts the earlier wakeups. Otherwise,
+# a job that polls with ``asyncio.sleep`` could fill its history.
 MAX_ORDERED_GROUPS: Final = 32
 # One ``WakeupGroup`` lists at most this many sources, which bounds the size of a history entry.
 MAX_SOURCES: Final = 256
