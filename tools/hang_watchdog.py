@@ -45,14 +45,15 @@ DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
 
 class WorkerHung(Exception):
-    """Raised in code that blocks the event loop. The name of this class is stored as an ``error_type``."""
+    """Raised in code that blocks the event loop. Do not rename this class: failed jobs store its name."""
 
 
 class HangWatchdog:
     """Detects a blocked event loop in a node that has no supervisor, and interrupts the code with a signal.
 
-    The control thread sends the signal. That thread needs the GIL, so a CPU-time timer covers code that holds the GIL,
-    such as regular expressions. Neither counts the time for which the process or the machine is suspended.
+    Normally the control thread sends the signal. That thread cannot run while the blocking code holds the GIL, as a
+    regular expression does, so a CPU-time timer of the kernel sends the signal too. Time for which the process or the
+    machine is suspended does not count.
     """
 
     # If a call or job has no deadline, its code may block the event loop for at most this long.
@@ -73,8 +74,8 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # Code under pydevd, the debugger of VS Code and PyCharm, is not interrupted. Check for pydevd now, because a
-        # breakpoint also stops the control thread.
+        # Never interrupt code under pydevd, the debugger of VS Code and PyCharm. The control thread cannot check this
+        # once the loop is blocked, because a pydevd breakpoint stops all threads.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False
@@ -101,7 +102,10 @@ class HangWatchdog:
         return self._timers.next_idle_check(now)
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
-        """Handle a blocked loop on the control thread. The stack is logged directly, since incidents need the loop."""
+        """Log the blocking code's stack, and interrupt the code when its time is up. This runs on the control thread.
+
+        The hang is not reported as an incident, because delivering an incident needs the blocked event loop.
+        """
         is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
         if is_near_limit and not self._is_strict and self._spared_until != inf:
             self._spared_until = self._spare(frame)
@@ -140,7 +144,7 @@ class HangWatchdog:
 
     def _interrupt(self, _signum: int, frame: FrameType | None) -> None:
         caller = calling_frame(frame)
-        # An exception within zmesh could leave the node inconsistent.
+        # Interrupt only the user's code. An exception inside zmesh's own code could leave the node inconsistent.
         if caller is None or not (self._is_due() and is_user_file(caller.f_code.co_filename)):
             return
         self._cpu_time_s = time.thread_time()

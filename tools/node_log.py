@@ -88,5 +88,5 @@ def _is_no_incident(record: logging.LogRecord) -> bool:
 
 
 def _is_no_mdns_warning(record: logging.LogRecord) -> bool:
-    """Filter out zeroconf's warnings about interfaces without multicast. A total failure of mDNS is an incident."""
+    """Filter out zeroconf's warnings about interfaces without multicast. zmesh itself reports if mDNS is unusable."""
     return record.name != "zeroconf" or record.levelno > logging.WARNING

@@ -66,7 +66,8 @@ class StoreProcess:
     async def run(self, *, is_used: bool) -> None:
         """Keep a store node running whenever it is needed, until cancelled.
 
-        With ``is_used``, the machine with the root CA key starts it at once, before user code can block this process.
+        ``is_used`` means that the application will need the Raft store. The machine with the root CA key then starts
+        the store node at once, before user code can block this process.
         """
         if not await asyncio.to_thread(self._is_reachable):
             return
@@ -90,7 +91,10 @@ class StoreProcess:
                 return
 
     def _is_reachable(self) -> bool:
-        """Whether other machines could dial the store node. A fixed or advertised port suggests a firewall or a NAT."""
+        """Whether all other machines can be expected to reach the store node, which listens on ports of its own.
+
+        If the user has fixed or advertised this node's port, a firewall or a NAT probably blocks all other ports.
+        """
         config = self._network.config
         is_fixed = bool(parse_listen(config.listen)[1] or config.advertise)
         return not is_fixed or keystore_of(config.with_changes(mesh=self._network.info().mesh)).is_alone()
@@ -177,7 +181,7 @@ def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.
         except OSError:
             ours.close()
             raise
-    # Forks must close this pipe. Otherwise, they would hide this process's crash from the child.
+    # The child detects a crash of this process by EOF on this pipe, so forked processes must not keep the pipe open.
     if process.stdin is not None:
         direct_descriptors.add(process.stdin.fileno())
     return process, ours

@@ -46,7 +46,7 @@ def start_guard(*, detached: bool = False) -> None:
         return
     owner = os.getpid()
     reader, writer = os.pipe()
-    # Forks must close this pipe. Otherwise, they would hide this process's exit from the guard.
+    # The guard detects this process's exit by EOF on this pipe, so forked processes must not keep the pipe open.
     direct_descriptors.add(writer)
     command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(owner), *sys.path]
     with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # A container may have no shell.
@@ -81,7 +81,10 @@ def limit_wait_for_pools() -> None:
 
 
 def end_marked(mark: int, owner: int) -> None:
-    """End all marked processes except the owner, which may have re-executed itself to set its hash seed."""
+    """End all processes that have inherited ``mark``, except ``owner``, the process that started the guard.
+
+    The owner may still be running: it also closes the guard's pipe when it re-executes itself to set its hash seed.
+    """
     spared = (owner, os.getpid())
     signal_marked(mark, signal.SIGTERM, spared)
     for signum, limit_s in ((0, TERMINATE_S), (signal.SIGKILL, KILL_S)):

@@ -41,10 +41,13 @@ if TYPE_CHECKING:
 
 COUNT = Argument("--count", "stop after N lines", "N", whole_number)
 INTERVAL_S: Final = 1.0
-HEADER_EVERY: Final = 20  # lines of ``top``
-READY_WAIT_S: Final = 1.0  # how long ``ready`` waits for an election, or for a replica to open
+# ``zmesh top`` repeats its header after this many lines.
+HEADER_EVERY: Final = 20
+# ``zmesh ready`` waits this long for a Raft election, or for a replica to open.
+READY_WAIT_S: Final = 1.0
 READY_POLL_S: Final = 0.2
-REPLICA_TIMEOUT_S: Final = 2.0  # for the process that runs the replica; the probes in deploy/ allow 5 s in all
+# The process that runs the Raft replica has this long to answer. The readiness probes in deploy/ time out after 5 s.
+REPLICA_TIMEOUT_S: Final = 2.0
 
 
 def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
@@ -84,7 +87,7 @@ def _is_on_this_machine(network: AgentNetwork, node_id: str) -> bool:
 
 
 def _isolation(network: AgentNetwork) -> str:
-    """The fault of a worker machine that is alone, or "". A server may be alone, because one has to start first."""
+    """Return an error text if this is a worker machine that reaches no other machine, or else ""."""
     nodes = network.registry.nodes()
     never_votes = network.config.voter is False or any(node.is_self and node.is_ephemeral for node in nodes)
     is_alone = all(_is_on_this_machine(network, each.node_id) for each in network.registry.records_up())
@@ -95,7 +98,8 @@ def _isolation(network: AgentNetwork) -> str:
 
 async def _replica_fault(network: AgentNetwork) -> str:
     """Why this machine's Raft replica is unusable, or "". Another process of the machine may run the replica."""
-    from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
+    # The import is deferred, so that ``zmesh --help`` does not load the library.
+    from zmesh.node.network import node_of
 
     hosts = [each.node_id for each in network.registry.records_up() if each.replicas]
     node = node_of(network)
@@ -107,7 +111,8 @@ async def _replica_fault(network: AgentNetwork) -> str:
             return f"the process that runs its Raft replica is not responding: {error}"
         for problem in activity.problems or ():
             if problem.kind in (IncidentKind.STRONG_FAILED, IncidentKind.STRONG_DAMAGED):
-                return problem.reason or f"{host} reports {problem.kind}"  # a policy may hide the reason
+                # The reason is empty if the access policy hides it from this node.
+                return problem.reason or f"{host} reports {problem.kind}"
         has_leader = has_leader or activity.statistics.is_strong_leader or activity.statistics.is_strong_follower
     return node.state_host.why_not_voting(has_leader=has_leader)
 
@@ -151,7 +156,8 @@ async def bench(
     failures: list[NetworkError] = []
     async with context.agent() as agent:
         await context.wait_for_agent(to)
-        await agent.request(to, bytes(size), timeout_s=context.timeout_s)  # the first request finds the route
+        # Send one request before measuring, because the first request also has to find the route.
+        await agent.request(to, bytes(size), timeout_s=context.timeout_s)
         until = time.monotonic() + duration
 
         async def ask() -> None:
@@ -271,7 +277,8 @@ COLUMNS: Final = (
     "resent/s",
     "failed/s",
     "lost/s",
-    "lag ms",  # the longest delay of the event loop
+    # This column shows the longest delay of the event loop.
+    "lag ms",
 )
 
 
@@ -300,9 +307,11 @@ async def top(context: CommandContext, node: str = "", count: int | None = None)
         late = current.statistics.loop_delays - before.statistics.loop_delays
         rates = [*_rates(before.statistics, current.statistics, now - began), 1000 * late.percentile(1.0)]
         row = [f"{value:,.0f}" for value in rates[:-1]] + [f"{rates[-1]:g}"]
-        head = [" ".join(COLUMNS)] if shown % HEADER_EVERY == 0 else []  # 78 characters, as a terminal may have only 80
+        # The header is 78 characters wide, so that it fits an 80-column terminal.
+        head = [" ".join(COLUMNS)] if shown % HEADER_EVERY == 0 else []
         line = " ".join(each.rjust(len(name)) for name, each in zip(COLUMNS, row, strict=True))
-        rounded = [round(each, 3) if isfinite(each) else None for each in rates]  # JSON has no infinity
+        # JSON cannot represent infinity, so such a value becomes null.
+        rounded = [round(each, 3) if isfinite(each) else None for each in rates]
         yield Report("rates", [*head, line], dict(zip(COLUMNS, rounded, strict=True)))
         before = current
         began = now
@@ -314,7 +323,8 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
         return sum(getattr(now, name) - getattr(before, name) for name in names) / took_s
 
     lost = [name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")]
-    lost.remove("lost_superseded")  # its receiver has asked for only the latest message
+    # A superseded message is not a real loss, because its receiver has asked for only the latest message.
+    lost.remove("lost_superseded")
     return [
         rate("messages_sent"),
         rate("messages_delivered"),
@@ -335,7 +345,7 @@ async def report(context: CommandContext) -> Reports:
     """Versions, members, counters, losses and incidents, as one JSON object."""
     await context.wait_for_sync()
     network = context.network
-    # Fields with a token or password are also hidden in ``repr``.
+    # Leave out the fields with ``repr=False``, because they may contain a token or a password.
     config = {each.name: getattr(network.config, each.name) for each in fields(network.config) if each.repr}
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     content = {

@@ -167,7 +167,7 @@ def keystore_of(config: NetworkConfig) -> Keystore:
 
 
 def local_addresses(config: NetworkConfig) -> list[str]:
-    """Return the addresses of this machine's nodes in the mesh. Workers are skipped, because they may be orphans."""
+    """Return the addresses of this machine's nodes, except workers, which may have outlived their supervisor."""
     if config.mesh is None and config.join is not None:
         return []  # The join string provides the mesh's name and addresses.
     keystore = keystore_of(config)
@@ -182,7 +182,7 @@ class Parser(argparse.ArgumentParser):
     """An argparse parser that raises ``ConfigurationError`` with one sentence, instead of printing it and exiting."""
 
     def __init__(self, **keywords: Any) -> None:
-        # An abbreviation could change its meaning when a similar flag is added.
+        # Forbid abbreviated flags: a script that uses one could break when a later release adds a similar flag.
         super().__init__(allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **keywords)
         # The arguments that are being parsed are kept for error messages.
         self._words: list[str] = []
@@ -359,7 +359,8 @@ class Argument(msgspec.Struct, frozen=True):
         given = dict(self.options)
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
-        # A positional argument with required=False can follow an option, which nargs="?" does not allow.
+        # argparse rejects ``required`` for a positional argument, so set it afterwards. Unlike nargs="?", this allows
+        # an optional positional argument to follow an option.
         is_required = given.pop("required", None)
         action = parser.add_argument(self.name, help=self.help, **given)
         if is_required is not None:
@@ -402,7 +403,7 @@ class Command(msgspec.Struct, frozen=True):
     in_node: Callable[..., Reports] | None = None
     # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
-    # This is the JSON key for the list of reports at the prompt. It is empty if there is always one report.
+    # In JSON output at the node's prompt, the reports are listed under this key. It is "" if there is only one report.
     listed_as: str = ""
     in_shell: bool = True
     # At the prompt, the command takes options as it does in a shell.

@@ -106,7 +106,8 @@ class HangMonitor:
         before = _lock_waits(worker.pid)
         dump = await self._signal([thread or worker.pid], INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(dump, is_thread_known=thread is not None)
-        if len(stacks) > 1 and not worker.is_answering:  # Threads that wait for the GIL cannot be its holder.
+        # Several threads might hold the GIL. Narrow them down by excluding the threads that are waiting for it.
+        if len(stacks) > 1 and not worker.is_answering:
             waiters = [each for each, n in _lock_waits(worker.pid).items() if n - before.get(each, n) >= GIL_WAKEUPS]
             names = re.findall(rb"Current thread( 0x\w+ )", await self._signal(waiters, INTERRUPT_TIMEOUT_S / 2))
             stacks = suspect_stacks(dump, names, is_thread_known=False) or stacks
@@ -115,7 +116,7 @@ class HangMonitor:
         return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
 
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
-        """Signal these threads in turn. Returns their dumps, in which each of them is the "Current thread"."""
+        """Signal each thread in turn, and return the stack dumps. A dump labels the signalled one "Current thread"."""
         file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:

@@ -9,7 +9,8 @@ from typing import Final
 
 from zmesh.errors import HandledElsewhere, NetworkError, Refused, http_status
 
-BUSY_S: Final = 1  # when to retry if it is unknown when there will be room
+# An overloaded gateway tells clients to retry after this many seconds, unless it has a better estimate.
+BUSY_S: Final = 1
 GONE: Final = "the gateway's client has disconnected"
 
 
@@ -22,7 +23,8 @@ class Overloaded(NetworkError):
 
     def __init__(self, text: str, status: int, retry_s: int = BUSY_S) -> None:
         super().__init__(text)
-        self.status = status  # 429 if this caller exceeds its limit, 503 if all callers together do
+        # The HTTP status is 429 if this caller has exceeded its own limit, and 503 if the whole gateway is full.
+        self.status = status
         self.retry_s = retry_s
 
 

@@ -83,7 +83,7 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
 # Only machines whose certificates expire within this time get a series, and at most ``MAX_EXPIRING`` of them.
 EXPIRING_MS: Final = 60 * 86_400_000
 MAX_EXPIRING: Final = 20
-# The inventory is cached, because reading it verifies a signature for each machine.
+# The list of expiring certificates is cached for this long, because reading it verifies a signature for each machine.
 INVENTORY_CACHE_MS: Final = 60_000
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
@@ -310,7 +310,7 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
     try:
         machines = keystore.machines(now) if keystore.authority_part() else []
     except KeystoreError:
-        # A simulated node has no disk. Other faults are reported by the code that needs the files.
+        # Omit this metric if the keystore is unreadable or, as in a simulation, does not exist.
         return {}
     members = (each for each in machines if each.expires_ms and not (each.is_revoked or each.home))
     ends = {each.name: each.expires_ms for each in sorted(members, key=lambda each: each.expires_ms)}

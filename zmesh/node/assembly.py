@@ -98,7 +98,7 @@ DISK_CHECK_INTERVALS: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
 # After a failed start, each component gets this long to close.
 ABANDON_STEP_S: Final = 2.0
-# An announcement takes this many heartbeats to spread, because the first may be lost with its connection.
+# Allow this many heartbeat intervals for an announcement to reach all nodes, in case the first heartbeat is lost.
 SETTLING_HEARTBEATS: Final = 2
 
 
@@ -468,7 +468,7 @@ class Node:
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages.
 
-        ``leaving`` is the task that waits for this. It may be the task of a handler.
+        ``leaving`` is the task that has asked the node to leave. If it is a message handler, it is not cancelled.
         """
         if is_terminating() and not self.config.client:
             await self.finish_running_work()
@@ -491,11 +491,11 @@ class Node:
             await self.inventory.leave()
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
-            # The count includes internal messages. Agents' lost messages are reported separately, with their causes.
+            # Only log the count, which includes internal messages. Agents' lost messages are reported elsewhere.
             logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
-        """Leave the mesh, and close everything, even if a part fails. See ``finish`` for ``leaving``."""
+        """Leave the mesh, and close everything, even if a part fails. ``leaving`` is the task that asked to leave."""
         try:
             if failures := await do_all(self._closing_steps(leaving)):
                 self._environment.abort()

@@ -184,7 +184,7 @@ class ControlPlaneApi(Protocol):
         """Ask a member to dial this node directly. Returns the failure, "" on success, or None without an answer."""
 
     async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
-        """Return local addresses that forward to a member's first port through its relays, for half a minute."""
+        """Open local ports that forward to a member through its relays for 30 seconds, and return their addresses."""
 
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""

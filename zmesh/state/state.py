@@ -351,7 +351,7 @@ class StateHost:
     ) -> None:
         """Create the stores. The callback ``announce`` tells the mesh about this node's role in the Raft store."""
         is_on_ephemeral = is_ephemeral(credentials.identity.certificate)
-        # An ephemeral machine gets no state file. Like a client, it reuses the CRDT writer ids of earlier processes.
+        # An ephemeral machine's disk does not last, so its nodes keep the weak store only in memory, as clients do.
         storage = None if is_on_ephemeral else credentials.state
         runtime = plane.runtime
         self._runtime = runtime
@@ -443,7 +443,7 @@ class StateHost:
             parts = list(encode_causes_in_frames(unseen))
             for link in self._links.all():
                 self._send_causes(link.node_id, parts)
-                # The history needs its own frame, because receivers process the urgent records of a frame first.
+                # Flush now. A later urgent message could otherwise share this frame, and overtake the causal history.
                 link.flush()
 
     def _receive_causes(self, node_id: str, payload: bytes) -> None:

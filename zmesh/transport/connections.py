@@ -183,8 +183,8 @@ class PeerTransport:
     def _fall_back(self) -> None:
         """Use ZeroMQ until the direct connection is ready.
 
-        On a network that is known to be slow, an accepted TLS connection gets no fallback: a second handshake would not
-        be faster.
+        On a slow network (``timeout_scale`` > 1), keep waiting instead if the TLS handshake is already under way.
+        ZeroMQ would need a handshake of its own, which would not finish sooner.
         """
         if self._timeout_scale <= 1 or not isinstance(self._direct, TlsConnection):
             self._open_dealer()
@@ -195,7 +195,8 @@ class PeerTransport:
 
     def _try_again(self) -> None:
         if not self.is_connected:
-            # Report the disconnection again, because the peer's process may still have been exiting the first time.
+            # Report the disconnection again, so that the node checks again whether the peer is alive. At the first
+            # check, a dying peer's port may still have been open.
             self._disconnected()
             if not self.is_open or self._direct is not None:
                 return
@@ -238,7 +239,8 @@ class PeerTransport:
         was_in_use = self._uses_direct
         self._close_direct()
         if was_in_use:
-            # If the DEALER is still open, the switch was incomplete, and frames may have been lost.
+            # The DEALER is still open if the switch from ZeroMQ was unfinished. Close it too, so that no later frame
+            # overtakes the frames that were lost with the direct connection.
             self._dealer.close()
             self._stop_timer()
             self._timer = self._loop.call_later(RECONNECT_DELAY_S, self._reconnect)
@@ -253,7 +255,7 @@ class PeerTransport:
         self._timer = None
         self._disconnected()
         if not self.is_open or self._direct is not None or self._dealer.is_open:
-            # The callback has closed or reopened this transport.
+            # The ``_disconnected`` callback has closed or reopened this transport, so there is nothing left to do.
             return
         if self._loop.time() - self._direct_since >= STEADY_S:
             self._retry_s = RETRY.first_s
@@ -277,7 +279,7 @@ class PeerTransport:
             try:
                 self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
             except OSError:
-                # There are too many open files. The link reopens the transport for its next send, and reports that.
+                # No file descriptor is free. The next send calls ``open`` again, which raises the error if it persists.
                 self.close()
 
     def _dealer_connected(self) -> None:
@@ -286,7 +288,8 @@ class PeerTransport:
 
     def _dealer_disconnected(self) -> None:
         if self._uses_direct:
-            # The frame that tells the peer to switch connections may be lost, and the peer would wait for it forever.
+            # The DEALER broke during the switch to the direct connection, so its last frame, the marker, may be lost.
+            # The peer does not read the direct connection until it has the marker, so close that connection too.
             self._direct_ended()
         else:
             self._disconnected()
@@ -324,8 +327,8 @@ class NodeTransports:
 
         ``tls_socket`` is a listening socket, on which other machines connect over TLS.
         """
-        # ``loop.time`` is too coarse to time acknowledgements, because uvloop's clock counts whole milliseconds. The
-        # wall clock is in nanoseconds, because a division is cheaper than another function call.
+        # ``loop.time`` is too coarse to time acknowledgements, because uvloop's clock counts whole milliseconds.
+        # ``time_ns`` is exposed directly, because a wrapper that converts its unit would cost an extra call.
         self.clock: Callable[[], float] = monotonic
         self.lease_clock: Callable[[], float] = clock_with_sleep()
         self.wall_ns: Callable[[], int] = time_ns
@@ -340,7 +343,8 @@ class NodeTransports:
         self._uses_tls = uses_tls
         self._tls_socket = tls_socket
         self._opened: dict[str, PeerTransport] = {}  # The keys are the peers' fingerprints.
-        self._tasks = Tasks(incidents)  # Each transport ends its own tasks.
+        # This class never closes these tasks, because each transport cancels the tasks that it has started.
+        self._tasks = Tasks(incidents)
         self._subscribers = UnixSubscribers()
         self._relays = relays
         self._least_wait_s = least_wait_s

@@ -25,13 +25,14 @@ from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection,
 
 # ZeroMQ silently closes a connection that sends a larger frame.
 MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
-MAX_UNSENT_MESSAGES: Final = 256  # ZeroMQ's send queue per connection. At most one of its messages is large.
+# This is the length of ZeroMQ's send queue per connection. To limit memory, only one large message is queued at a time.
+MAX_UNSENT_MESSAGES: Final = 256
 MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
 LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
 # A blocked send polls, because a ROUTER cannot report which of its connections has room again.
 SEND_RETRIES: Final = Backoff(0.001, 0.1)
-# Unfinished messages are measured at this interval, which grows with the connections so that it takes little CPU time.
+# The size of partly received messages is checked at this interval. Each connection adds to it, to limit CPU time.
 SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
 # This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
@@ -54,7 +55,7 @@ class ConnectionListener(Protocol):
         """Handle a message. Its connection may have ended since it was sent."""
 
     def disconnected(self, connection: CurveConnection) -> None:
-        """Release everything that belongs to a connection from which a message was received."""
+        """Release the resources of a closed connection. This is called only if the client has sent a message."""
 
 
 class CurveConnection:
@@ -126,7 +127,7 @@ class CurveRouter:
         self._connections: dict[str, CurveConnection] = {}
         # This maps the file descriptor of each open TCP connection to its object, or to None until its first message.
         self._descriptors: dict[int, CurveConnection | None] = {}
-        # Maps each descriptor to its count of received bytes at the start of its unfinished message.
+        # For each descriptor, this is the kernel's count of received bytes when the current message began to arrive.
         self._message_starts: dict[int, int] = {}
         self._size_check: asyncio.Handle | None = None
         self._ended: list[CurveConnection] = []
@@ -140,10 +141,11 @@ class CurveRouter:
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         self._socket.setsockopt(zmq.SNDHWM, MAX_UNSENT_MESSAGES)
         self._socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
-        # The methods of a socket are slow to look up, and the wrapper of ``send`` doubles its time.
+        # Cache the bound methods, because attribute lookup on a pyzmq socket is slow. ``super`` bypasses pyzmq's Python
+        # wrapper of ``send``, which would double the cost of the call.
         self._recv: Callable[..., Any] = self._socket.recv
         self._send: Callable[..., Any] = super(zmq.Socket, self._socket).send
-        # A client without CURVE may notice the mismatch first. Then it only closes, and the failure has no detail.
+        # Watch for NO_DETAIL too: ZeroMQ reports that event if a client without CURVE hangs up during the handshake.
         failures = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | failures
         self._monitor = SocketMonitor(self._context, self._socket, events)
@@ -188,7 +190,8 @@ class CurveRouter:
 
     def send(self, routing_id: bytes, frames: Sequence[bytes]) -> zmq.MessageTracker | None:
         """Send a message to a client. Returns a tracker if the last frame is large. Raises ``zmq.ZMQError``."""
-        self._read_soon()  # Sending may consume the edge-triggered read event.
+        # Schedule a read, because a send can consume the edge-triggered event that signals incoming messages.
+        self._read_soon()
         for frame in (routing_id, *frames[:-1]):
             self._send(frame, SNDMORE_NOBLOCK)
         is_large = len(frames[-1]) > zeromq.COPIED_BYTES
@@ -286,7 +289,11 @@ class CurveRouter:
             self._listener.receive(connection, frames)
 
     def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
-        """Register a connection at its first frame. By now its descriptor may be closed or reused."""
+        """Register a connection when its first message is read.
+
+        The client may have disconnected while the message was queued. If its file descriptor is closed, or belongs to a
+        newer connection, the connection is marked as ended.
+        """
         self._track()
         connection = CurveConnection(self, routing_id, frame)
         self._connections[connection.user_id] = connection

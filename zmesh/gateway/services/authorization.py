@@ -97,9 +97,10 @@ class ClientRights:
         return self._node_may(act, target)
 
     def _node_may(self, act: str, target: str | int) -> bool:
-        """Check subscriptions here: the node checks a group only when it is joined.
+        """Whether the gateway's node may perform the action. Only subscriptions need this check.
 
-        Without this, messages from the node's own agents would continue to arrive after the right is lost.
+        The node authorizes a subscription only when it begins. Without this check, a client would keep receiving
+        messages from the node's own agents after a new policy has forbidden the subscription.
         """
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
@@ -185,10 +186,10 @@ class Caller(ClientRights):
 
     @property
     def owner(self) -> str:
-        """The token's name. So a renewed token, or a token of that name on another machine, owns the same jobs.
+        """The owner of the caller's jobs. It is the token's name, so that a renewed token keeps its jobs.
 
-        A generated name says nothing about its user, and is reused once the token is no longer valid. So such a name
-        gets a part of the token's digest as a suffix.
+        A generated name such as "token-1" may later be given to another user, who must not inherit the jobs. Such a
+        name therefore gets a part of the token's digest as a suffix.
         """
         return f"{self.name}~{self._token.digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else self.name
 
@@ -345,9 +346,9 @@ class AuthorizedRequest:
             self.rights.record_refusal(error)
 
     def stop_cancelling(self) -> None:
-        """Stop cancelling the task when rights are lost, since its response has begun.
+        """Keep the request's task running even if the client loses its rights. Call this once the response has begun.
 
-        Streams must check ``refusal``.
+        From then on, a streaming response must check ``refusal`` itself, and end if it is set.
         """
         self._may_cancel = False
 

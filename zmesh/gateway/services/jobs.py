@@ -86,7 +86,8 @@ class ClientJobs:
         self.rights.check(ASK, function)
         await self._check_options(function, options)
         if options.get("time_limit_s") is not None and not self.rights.may(*OPERATE):
-            # Let the worker enforce the cap too: no worker may be running now, and a deploy may lower the limit.
+            # This tag makes the worker cap the requested time limit at the function's own. The check above is not
+            # enough: the function's limit is unknown while no worker runs, and a later deploy may lower it.
             tags = {**(tags or {}), CAPPED_TAG: "true"}
         self.rights.check_valid()
         try:
@@ -133,7 +134,7 @@ class ClientJobs:
             self.rights.check(ASK, function)
         own_id = self._own_id(job_id)
         ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
-        # Try a generated id first, because finding it takes only one read.
+        # An id that zmesh has generated has no owner prefix, so look it up unchanged first. That takes only one read.
         if function is None and _GENERATED_ID.fullmatch(job_id):
             ids.reverse()
         visible: list[ClientJob] = []
@@ -161,7 +162,7 @@ class ClientJobs:
         except NotJoined:
             raise
         except UsageError:
-            # An error about an ambiguous id would reveal the jobs of others.
+            # The id may match several jobs. Hide that error from a caller to whom it would reveal other owners' jobs.
             if self._is_operator() or self._is_own_id(job_id):
                 raise
         return None
@@ -212,7 +213,8 @@ class ClientJobs:
             self.rights.check(*OPERATE)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
         if function is None:
-            # Validate the filters as the caller gave them, before the loop below adds a function.
+            # This dry run only validates the filters. The loop below always passes a function, so it could accept
+            # filters that are invalid without one.
             await change(dry_run=True)
             functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
         else:

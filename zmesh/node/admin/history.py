@@ -161,7 +161,7 @@ class HistoryCollector:
                 self._follow_all()
 
     def _follow_all(self) -> None:
-        """Start polling all nodes, even if they serve no function, because calls also queue at their caller."""
+        """Start polling all nodes. Even a node that serves no function has statistics, of the calls queued there."""
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():

@@ -49,7 +49,7 @@ UNCONNECTED_S: Final = 2.0
 NO_ROUTE_S: Final = 0.1
 # In a large mesh, all members check a new relay. Their checks are spread out by this much jitter per member.
 SPREAD_S: Final = 0.02
-# For this long after the machine's addresses change, a NAT that the node detects is assumed to be new.
+# For this long after the machine's addresses change, a node that detects a NAT chooses a relay without further tests.
 MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
 # At most this many reports of broken paths are in flight. Further reports are dropped, and their sender retries.
@@ -71,7 +71,7 @@ class _Question(Struct):
 def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
     """Explain why this node cannot use a relay.
 
-    ``first_port`` is the relay's first port, or None if it is unreachable.
+    ``first_port`` is the start of the relay node's port range, or None if that node is unreachable.
     """
     if first_port is None:
         return (
@@ -153,7 +153,8 @@ class NatTraversal:
         if not (is_joining or self._clock() < self._moved_until):
             return
         if not set(self._membership.record.hosts) <= set(usable_addresses()):
-            return  # This node advertises another address, which the NAT may forward.
+            # The node advertises an address that is not local, so port forwarding may make a relay unnecessary.
+            return
         if is_joining:
             self._preferred_relay = contact.node_id
         elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
@@ -169,14 +170,15 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A firewall often opens only the ports of a server's first node. A client on that server therefore uses
-                # that node as its relay.
+                # A remote member uses a relay on this machine, so the firewall lets it reach that relay. A client's own
+                # ports are often blocked, so the client uses the same relay.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self._known_relays:
-                # In a large mesh, the relay may not be a neighbour, so heartbeats would not test its path.
+                # Schedule a check that this relay can dial this node. In a large mesh, the two may exchange no
+                # heartbeats, so a broken path would otherwise go unnoticed.
                 self._known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
@@ -365,8 +367,8 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # The peer runs an older version, which cannot say why it is silent. A burst of joins may be the cause, so
-            # report nothing in a small mesh that otherwise works without relays.
+            # The peer runs an older zmesh release, which cannot say why it has not dialled back. If this node has
+            # joined a small mesh without a relay, report nothing: the peer may just be busy with other joins.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

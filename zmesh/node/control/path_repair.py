@@ -145,7 +145,7 @@ class PathRepair:
             self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Try a member's new relays at once. In a large mesh, a route is otherwise found only for the next message."""
+        """Retry an unreachable member when its record arrives, because the record may list new relays."""
         if self._search.is_failing(record.node_id):
             self._membership.find(record.node_id)
 

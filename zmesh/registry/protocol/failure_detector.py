@@ -35,7 +35,8 @@ MIN_WINDOW: Final = 10
 RECENT: Final = 8  # If two of this many latest heartbeats were lost, the detector waits longer.
 # A neighbour that loses at least this fraction of its heartbeats is reported to the leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This placeholder means that no heartbeat has been counted. It is -3 so that the next number differs from a poll's -1.
+# This sequence number means that no heartbeat has been counted. Polls have the number -1, so with -2 here, a poll would
+# be mistaken for the next heartbeat in sequence.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -85,7 +86,8 @@ class Neighbour:
         self.monitored_until = FOREVER
         # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
         self.poll_at = now
-        self.used_until = -FOREVER  # More data-plane traffic before this time marks the neighbour as in use.
+        # If more data arrives before this time, the traffic counts as frequent, and the neighbour is then monitored.
+        self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
         # These leaders have asked whether the neighbour is alive, and are told when it responds.
         self.asked_by: tuple[str, ...] = ()
@@ -103,15 +105,15 @@ class Neighbour:
         # This is when to probe the neighbour's port again.
         self.ask_at = FOREVER
         self.is_lossy = False
-        # If a heartbeat has this digest of the authority's rulings (such as revocations), none need to be exchanged.
-        # The value -1 matches no digest.
+        # This digest summarizes the CA's rulings, such as revocations. While the neighbour's heartbeats carry the same
+        # digest, the two nodes have no rulings to exchange. The value -1 matches no digest.
         self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether messages under this name may come from a newer process whose clock was set back."""
+        """Whether the neighbour may have restarted with its clock set back, and so with a lower incarnation number."""
         return self.older_heard_at >= self.heard_at
 
     @property
@@ -133,7 +135,8 @@ class Neighbour:
     def seems_gone(self) -> bool:
         """Whether the neighbour shows a sign of failure that cannot be explained by a busy process.
 
-        A closed connection counts although the port is open: a port forwarder or another process may be answering.
+        A busy process does not close its connections. So a hang-up counts even if the neighbour's port is still open: a
+        port forwarder or another process may be listening there.
         """
         has_hung_up = self.is_disconnected and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
@@ -150,7 +153,7 @@ class Neighbour:
 
     @property
     def next_poll_at(self) -> float:
-        """When to poll a monitored neighbour. Before its first message, ``heard_at`` is just the time it was added."""
+        """When to poll a monitored neighbour next. The first poll need not wait for a period of silence."""
         if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
         return max(self.poll_at, self.heard_at + self.poll_after_s)
@@ -199,7 +202,7 @@ class Neighbour:
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
 SOUND_SHARE: Final = 0.25
 MAX_LOCAL_HEALTH: Final = 4
-# With fewer neighbours than this, a silent majority does not imply that this node's own network is down.
+# If most neighbours are silent, a node suspects its own network, but only if it has at least this many neighbours.
 MIN_FOR_MAJORITY: Final = 4
 
 
@@ -226,7 +229,7 @@ class FailureDetector:
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
         self.local_timings = local_timings(state.settings, state.view)
-        # ``contacts`` are sent every heartbeat. ``all_contacts`` adds the neighbours that get them at a slower rate.
+        # Every heartbeat goes to ``contacts``. ``all_contacts`` adds the neighbours that get heartbeats less often.
         self.contacts: tuple[Contact, ...] = ()
         self.all_contacts: tuple[Contact, ...] = ()
         # If true, a neighbour's node record is missing, and ``plan`` must be called again when it arrives.
@@ -357,10 +360,10 @@ class FailureDetector:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     def heard_on_data_plane(self, node_id: str) -> None:
-        """Record data-plane traffic from the neighbour, which may have been read long after it was sent.
+        """Count data-plane traffic from the neighbour as a sign of life.
 
-        After a connection has closed, such traffic therefore counts only if a probe shows that the process still runs.
-        Even then the process is asked again, as it may have been about to end.
+        The data may have waited in a buffer while its sender died. So after a connection has closed, data counts only
+        once a port probe has finished without being refused, and the polling continues even then.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -373,9 +376,8 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
-        # Two nodes that exchange data depend on the path between them, which other observers cannot check. Rare
-        # traffic, such as an idle worker's lease renewal, does not count, because the polls would cost more than the
-        # traffic.
+        # Monitor a neighbour that sends data frequently, because no other node can notice if this path breaks. Rare
+        # traffic, such as an idle worker's lease renewal, does not count: the polls would cost more than the traffic.
         was_used = neighbour.used_until > self.state.now
         neighbour.used_until = self.state.now + self.timings.accuse_after_s
         if was_used:
@@ -451,7 +453,8 @@ class FailureDetector:
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
-                # Few observers repeat the probe, because each probe stays in the listen backlog of a stopped process.
+                # Repeat the probe only if this node expects fast heartbeats or has lost its connection. A stopped
+                # process accepts no connections, so probes from all observers would fill its listen backlog.
                 if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
                     neighbour.ask_at = self.state.now + self.timings.suspect_after_s
 
@@ -474,10 +477,10 @@ class FailureDetector:
         return self.state.now - neighbour.heard_at <= 1.3 * self.timings.interval_s
 
     def ask(self, neighbour: Neighbour) -> None:
-        """Ask the process for an answer, and probe its port.
+        """Poll the neighbour, and probe its port.
 
-        After a connection has closed, this is repeated until the neighbour is heard: when a process dies, the kernel
-        closes its sockets one after the other, and the port may be among the last.
+        After a connection has closed, this is repeated until the neighbour responds. One probe is not enough: the
+        kernel closes a dead process's sockets one by one, so the first probe may still find the port open.
         """
         state = self.state
         neighbour.ask_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
@@ -538,13 +541,14 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        # Ignore packet loss in a small mesh, where a single accusation may be enough to remove a node.
+        # Check for lost heartbeats only in a large mesh. In a small mesh, one accusation may be enough to remove a
+        # node, so a single lossy path could remove a healthy node.
         if not self.state.view.is_small_mesh:
             self.check_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
     def postpone(self) -> None:
-        """Recompute the deadline, which may belong to a neighbour that has been heard in the meantime."""
+        """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
         self.due = self._quiet_due() or self.due
 
     def _quiet_due(self) -> float | None:
@@ -588,7 +592,8 @@ class FailureDetector:
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        # On one machine a late heartbeat mostly means overload, which more messages would make worse.
+        # An overdue heartbeat triggers polls of the other neighbours. For a neighbour on this machine (``SLOW``), wait
+        # until it is a suspect: its delay usually means that the machine is overloaded, and polls would add load.
         is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
         if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
             self._check_others(neighbour)
@@ -613,7 +618,10 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Ask this node's clients and the other servers to poll a suspect. Recently alerted servers are skipped."""
+        """Ask this node's clients and the other servers to poll a suspect.
+
+        The servers are skipped if another observer has recently sent the same alert.
+        """
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
             return
@@ -654,7 +662,8 @@ class FailureDetector:
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
         self._clear(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
-        if neighbour.is_connected:  # The announcement may have been sent before the neighbour fell silent.
+        # Keep monitoring for one more interval, because the neighbour may have failed since it sent the refutation.
+        if neighbour.is_connected:
             neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
         neighbour.asked_by = ()
         neighbour.reset_loss_count()

@@ -16,8 +16,8 @@ from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import Alive, relays_of
 from zmesh.registry.protocol.view import NodeKind, View, ring_positions
 
-# In a large mesh, all neighbours exchange heartbeats, because removing a node takes three accusers. Neighbours on the
-# same machine send only every third heartbeat, so eight of them cost about as much as the two in a small mesh.
+# In a large mesh, neighbours on the same machine exchange heartbeats only once in this many intervals, to save CPU
+# time. They cannot omit heartbeats entirely, because removing a failed node takes accusations from three neighbours.
 WIDE_LOCAL_INTERVALS: Final = 3
 
 
@@ -32,7 +32,7 @@ class Watch(enum.Enum):
     CONNECTED = enum.auto()
     # The nodes are not connected, unless they have other traffic.
     NONE = enum.auto()
-    # The neighbour's record has not arrived. The neighbour is polled if that takes long.
+    # The choice needs the neighbour's node record, which has not arrived. Until then, a silent neighbour is polled.
     UNDECIDED = enum.auto()
 
 
@@ -102,14 +102,14 @@ class _Machines:
             return Watch.SLOW if is_beside else Watch.CONNECTED
         else:
             watch = Watch.FAST if _are_adjacent(self._delegates, first.node_id, second.node_id) else Watch.CONNECTED
-        # A relay can fail without closing a connection, and only silence shows that.
+        # A relayed pair needs heartbeats, because a path through a relay can fail while the connection stays open.
         is_relayed = bool(relays_of(first.contact) or relays_of(second.contact))
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 
     def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
         """Return the ``Watch`` between a client and ``other``. One server, preferably local, monitors each client.
 
-        The client also connects to the delegates of other machines, which shows whether it needs a relay.
+        The client also connects to one server of every other machine, to find out whether it needs a relay.
         """
         local = self._rings.get(machine_key(client))
         candidates = local or self._delegates

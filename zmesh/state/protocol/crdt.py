@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from zmesh.errors import check
 
 SHARDS: Final = 64
-# Each shard has this many hash buckets. If two stores of 100,000 keys differ in one key, they compare about 25 keys.
+# Nodes find differences by comparing this many hashes per shard. With 100,000 keys, each hash covers about 25 keys.
 BUCKETS: Final = 64
 MAX_SUM: Final = (1 << 63) - 1  # One replica's part of a counter must fit in a signed MessagePack integer.
 MAX_KEY_CHARS: Final = 512
@@ -86,10 +86,11 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     stamp: Count
     # The expiry time is in milliseconds since the epoch. With 0, the item never expires.
     expires_ms: Count
-    # A versioned value stores 1 + the highest version that it replaces. A counter stores the dot counter of the first
-    # write in its sum.
+    # For a versioned value, this is 1 + the highest version that it replaces. A counter item is a running total of one
+    # replica's increments, and this is the ``dot.counter`` of the first write in that total.
     version: Count
-    clock: tuple[Dot, ...]  # Versioned values store each replica's last write that their writer had seen.
+    # For a versioned value, this is the vector clock of the writes that its writer had seen.
+    clock: tuple[Dot, ...]
 
     def is_alive(self, now_ms: int) -> bool:
         return not self.expires_ms or now_ms < self.expires_ms
@@ -115,7 +116,8 @@ Delta: TypeAlias = tuple[KeyDelta, ...]
 # -- a shard -----------------------------------------------------------------------------------------------------------
 
 NO_ITEMS: Final[Items] = MappingProxyType({})
-# After a disk rollback, the write counter skips this far ahead, so that the ids of lost writes are never reused.
+# If the disk has lost writes, as after restoring a backup, the write counter skips this far ahead. Other nodes may
+# still have those writes, and would ignore new writes that reused their ids.
 LEAP: Final = 1 << 20
 SHORT_BYTES: Final = 24  # A longer item name is hashed in its row key.
 
@@ -165,9 +167,9 @@ class Shard:
     """A replica's copy of one shard. ``last_counter`` is the highest dot counter that the replica has ever used.
 
     A change is made in memory first, and is visible on this node at once. ``begin_commit`` returns the data to write to
-    the disk; after ``committed`` it may be sent to other nodes. Outgoing messages are made from ``committed_items``,
-    ``committed_context`` and ``hashes``, which exclude everything that a crash could still undo. So other nodes never
-    see one dot with two different items, although its counter is only as durable as its item.
+    the disk; after ``committed`` it may be sent to other nodes. Sending it earlier would be unsafe: a crash would roll
+    back the write counter, and a different write would then get the same id. Outgoing messages are therefore made from
+    ``committed_items``, ``committed_context`` and ``hashes``.
 
     Until a commit begins, a write of this replica is amended in place: a million increments of a counter between two
     commits produce one item.
@@ -180,7 +182,7 @@ class Shard:
         self.committed_context = CausalContext()  # This object is replaced, never modified.
         self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
-        # These are the trackers that ``follow`` has created, by key.
+        # For each key, these objects collect the changed set elements or map fields for a reader (see ``follow``).
         self.followers: dict[str, list[PartChanges]] = {}
         # Counter increments accumulate in ``_sums`` until the next read or commit. ``_sums_before`` has this replica's
         # earlier contribution to each of those counters, for the overflow check.
@@ -253,7 +255,7 @@ class Shard:
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def count(self, key: str, amount: int) -> bool:
-        """Add to a counter: the cheapest write. Returns False, and adds nothing, if the sum would overflow."""
+        """Add ``amount`` to a counter. Returns False, and adds nothing, if the sum would overflow."""
         sums = self._sums
         if key not in sums:
             self._sums_before[key] = _sum_of(self._own_sums(key))
@@ -319,7 +321,10 @@ class Shard:
         self.remove(key, list(self.items(key)))
 
     def expire(self, now_ms: int) -> list[str]:
-        """Remove expired items, and return the changed keys. Every replica does so, so this needs no write id."""
+        """Remove expired items, and return the changed keys.
+
+        Unlike ``remove``, this uses no new write id. No replica can miss the removal, since each expires items itself.
+        """
         keys: dict[str, None] = {}
         while self._expiries and self._expiries[0][0] <= now_ms:
             _, key, dot = heappop(self._expiries)
@@ -336,7 +341,10 @@ class Shard:
         return list(keys)
 
     def continue_as(self, last: Dot) -> None:
-        """Switch to the replica id of ``last``. No other node may use that id, and all its writes must be here."""
+        """Write under the replica id of ``last`` from now on, continuing after its counter.
+
+        To keep write ids unique, no other node may still use that replica id, and this shard must have all its writes.
+        """
         self.replica_id = last.replica_id
         self.last_counter = last.counter
         self._frozen_counter = last.counter
@@ -356,13 +364,19 @@ class Shard:
         return tuple(changes)
 
     def join_key(self, key: str, items: Iterable[CrdtItem], context: CausalContext) -> Delta:
-        """Merge another replica's items of one key. Its ``context`` reveals removed items. Returns the changes."""
+        """Merge another replica's items of one key, and return the changes.
+
+        A local item is removed if the other replica has seen it (it is in ``context``), but no longer has it.
+        """
         present = {item.dot: item for item in items}
         gone = tuple(dot for dot in self.items(key) if dot not in present and context.covers(dot))
         return self.join((KeyDelta(key, tuple(present.values()), gone),))
 
     def join_context(self, context: CausalContext) -> None:
-        """Merge another copy's context. Merge all its items first, or the missing items will count as removed."""
+        """Mark all writes in another replica's ``context`` as seen.
+
+        Merge that replica's items first: a write that is marked as seen, but has no item here, counts as deleted.
+        """
         if not self.context.includes(context):
             self._skip_forgotten(context.last_of(self.replica_id))
             self.context.join(context)
@@ -509,7 +523,7 @@ class Shard:
         return dot
 
     def _own_sums(self, key: str) -> list[CrdtItem]:
-        """Return this replica's contributions to a counter: one item, or several if it has dropped the shard before."""
+        """Return the items that hold this replica's own increments of a counter. Normally there is at most one."""
         key_items = self._keys.get(key)
         counted = key_items.alike(ItemKind.COUNTER, b"") if key_items is not None else ()
         return [item for item in counted if item.dot.replica_id == self.replica_id]
@@ -520,7 +534,7 @@ class Shard:
         key_items = self._items_of(key)
         own = self._own_sums(key)
         del self._sums_before[key]
-        # Clamp the sum, which can overflow if another replica has removed an earlier sum in the meantime.
+        # ``count`` has checked for overflow, but a remote deletion may have changed ``own`` since then. So clamp.
         value = max(-MAX_SUM, min(amount + _sum_of(own), MAX_SUM))
         if len(own) == 1 and self.may_amend(own[0].dot):
             self._put(key, key_items, replace(own[0], value=value))
@@ -545,8 +559,8 @@ class KeyItems:
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        # This maps a kind and a name to dots. A single dot is stored directly, since a dict would double a set's
-        # memory.
+        # This index finds write ids (dots) by kind and name. Most names have only one dot, which is stored without the
+        # inner dict, because a dict per element would double the memory of a large set.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
@@ -615,7 +629,7 @@ class KeyChanges:
 
     def __init__(self) -> None:
         self.added: dict[Dot, None] = {}
-        # This maps each dot to its removed item, if it had an item.
+        # This maps each removed write id to the item that ``undo`` must restore, or to None if there is none.
         self.removed: dict[Dot, CrdtItem | None] = {}
         # These dots of ``removed`` were removed locally, so this replica must send them to the other nodes.
         self.own_removals: dict[Dot, None] = {}
@@ -661,7 +675,8 @@ class ChangeLog:
     def __init__(self) -> None:
         self.keys: dict[str, KeyChanges] = {}
         self.follow_ups: list[Any] = []
-        self.has_new_context = False  # The context has grown, possibly without a change to any key.
+        # If true, more writes were marked as seen. That needs a commit even if no key has changed.
+        self.has_new_context = False
 
     def __bool__(self) -> bool:
         return bool(self.keys or self.has_new_context or self.follow_ups)
@@ -690,8 +705,7 @@ BEYOND: Final = 1 << 64
 class CausalContext:
     """The set of writes (dots) that a replica has seen: a version vector, plus a *cloud* of out-of-order writes.
 
-    The cloud consists of spans. A long transfer brings dots in any order, and a gap costs two numbers, however wide it
-    is.
+    The cloud stores ranges of counters instead of single dots, to stay small when many writes arrive out of order.
     """
 
     __slots__ = ("cloud", "vector")
@@ -713,7 +727,7 @@ class CausalContext:
         return spans is not None and _has_span(spans, counter, counter)
 
     def ends_with(self, dot: Dot) -> bool:
-        """Whether this is the replica's last write seen here, and all earlier ones have been seen too."""
+        """Whether this context has all writes of ``dot``'s replica up to ``dot``, and none after it."""
         return self.vector.get(dot.replica_id) == dot.counter and dot.replica_id not in self.cloud
 
     def last_of(self, replica_id: str) -> int:
@@ -783,7 +797,7 @@ class CausalContext:
     def shortened(self, spans: int) -> CausalContext:
         """Return this context, or only its version vector if it has more than ``spans`` out-of-order ranges.
 
-        Reporting fewer writes than have been seen is safe.
+        This limits the size of messages. It is safe, because the receiver only underestimates what this node has seen.
         """
         is_short = sum(map(len, self.cloud.values())) <= spans
         return self if is_short else CausalContext(self.vector)
@@ -823,7 +837,7 @@ def _has_span(spans: list[Span] | tuple[()], first: int, last: int) -> bool:
 
 
 def _insert(spans: list[Span], counter: int) -> None:
-    """Add a counter to sorted ranges in place. ``_union`` would rebuild the whole list for each received item."""
+    """Add a counter to sorted ranges in place, which is faster than rebuilding the list with ``_union``."""
     at = bisect_right(spans, (counter, BEYOND))
     if at and spans[at - 1][1] >= counter:
         return
@@ -937,10 +951,10 @@ class BucketHashes:
 
 
 def total(items: Items) -> int:
-    """The value of a counter: the sum over all replicas.
+    """Return the value of a counter: the sum of all replicas' running totals.
 
-    A replica's later sum includes its earlier sums. An earlier sum whose removal has not arrived yet is therefore
-    ignored.
+    A replica's new total can arrive before the removal of its old total. The old total is then skipped, because the new
+    one includes it.
     """
     sums = [item for item in items.values() if item.kind == ItemKind.COUNTER]
     if len(sums) == 1:
@@ -982,14 +996,13 @@ def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
 # Versioned values: concurrent writes are kept side by side, as siblings, until a writer that has seen them writes
 # again.
 #
-# An item has its dot and, separately, the clock of what its writer had seen: the last write of each replica to this key
-# (dotted version vectors; Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2012). A single clock that includes the dot, as
-# users get it, would claim that a value has seen all earlier writes that the same replica accepted. The counters are
-# those of the dots, which never restart: a key that is deleted and written again gets a clock that no earlier one
-# covers.
+# An item stores its own write id (dot) separately from the vector clock of what its writer had seen (dotted version
+# vectors; Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2012). If the dot were part of the clock, then of two
+# concurrent writes on one replica, the second would seem to have seen the first, and would replace it. Write counters
+# never restart, so a clock from before a key's deletion cannot cover a value that is written afterwards.
 #
-# This relies on one rule: a replica's write to a key arrives together with its earlier ones that still exist.
-# ``with_siblings`` ensures that.
+# A reader's clock covers a write and all earlier writes of the same replica. A write must therefore never reach a node
+# ahead of its earlier siblings, or they could be overwritten unread. ``with_siblings`` sends them together.
 
 
 def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
@@ -1029,18 +1042,22 @@ def put_versioned(
     own: Sequence[Dot] = (),
     expires_ms: int = 0,
 ) -> CrdtItem:
-    """Write a value that replaces the siblings covered by the clock ``seen``, or all local ones.
+    """Write a value that replaces the concurrent values (siblings) covered by the clock ``seen``, or all if it is None.
 
-    It also replaces the siblings in ``own``, which are earlier values of the same writer. Each write has its own dot,
-    even between two commits: users get clocks, and may return them later.
+    It also replaces the siblings in ``own``, which are earlier values of the same writer.
+
+    Unlike ``Shard.put``, this never reuses the id of an uncommitted write. A user may have read that write already, and
+    could then pass its clock as ``seen`` to overwrite the new value without having read it.
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The value that the writer saw may be gone, but then its replacements have higher versions.
+    # The new version must exceed the version that the writer read. That value may have been replaced since, by values
+    # with higher versions. So with ``seen``, take the maximum over all values, including the kept ones.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
-    # The new clock must not cover the siblings that are kept, which other writers may have made on the same replica.
+    # A clock entry covers all earlier writes of its replica, which may include a value in ``kept``. Lower such an
+    # entry, or readers would treat that value as overwritten.
     for dot in kept:
         if covers(clock, dot) and not _is_seen(dot, present):
             clock[dot.replica_id] = dot.counter - 1
@@ -1059,7 +1076,7 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
             present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
             added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}
-            # Put earlier dots first, in case the delta is split into several messages.
+            # Sort by write id, so that no write arrives before earlier ones if the delta is sent in parts.
             change = KeyDelta(change.key, tuple([added[dot] for dot in sorted(added)]), change.removed)
         found.append(change)
     return tuple(found)

@@ -59,7 +59,8 @@ class EpochPlanner:
         self._settings = settings
         self._up_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}
-        self._machine_ids: MachineIds = {}  # This includes replicas that have gone down.
+        # This maps each node to its machine id. A node of the current epoch stays listed while it is down.
+        self._machine_ids: MachineIds = {}
 
     def next_epoch(
         self,
@@ -85,7 +86,7 @@ class EpochPlanner:
         self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         if nodes and nodes != epoch.nodes:
-            # Shards that are still moving come from their previous replicas.
+            # If the last move is unfinished, ``epoch.nodes`` may lack data, so keep ``epoch.before`` as the source.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
         if epoch.before and all(ready.get(candidate.node, 0) >= epoch.number for candidate in epoch.nodes):
             return Epoch(epoch.number + 1, epoch.nodes)
@@ -111,7 +112,7 @@ class EpochPlanner:
             and len(staying) >= self._settings.min_nodes
             and lose_majority((*replicas_in(epoch.nodes), *replicas_in(epoch.before)), candidates, leaving)
         ):
-            # The shards move now, while enough of the old replicas can still be asked.
+            # A shard would lose its majority once the leaving nodes are gone. Move now, while they can still send data.
             return one_per_machine(staying, self._machine_ids, named)
         remaining = [
             candidates.get(node, candidate)
@@ -136,8 +137,9 @@ def one_per_machine(
 ) -> tuple[PlacementCandidate, ...]:
     """Choose one node per machine to store shards, in sorted order. A mesh of one machine uses all its nodes.
 
-    The best node has the machine's own name: the first process to start takes that name, and finds its files. Among
-    equals, a ``present`` replica stays. ``machine_ids`` may lack nodes that are down.
+    The node named "MACHINE" is preferred to "MACHINE/...". After a restart, the machine's first process gets that name,
+    so the stored shards are available again at once. In a tie, a node in ``present`` wins, so that no data moves.
+    ``machine_ids`` may lack nodes that are down.
     """
     ranked = sorted(
         candidates, key=lambda each: (each.node in avoided, "/" in each.node, each.node not in present, each.node)
@@ -145,7 +147,8 @@ def one_per_machine(
     chosen = _first_of_each_machine(ranked, machine_ids)
     located = [each for each in ranked if each.node in machine_ids]
     if len(_first_of_each_machine(located, machine_ids)) < MIN_NODES:
-        # All nodes share one computer, so spread by machine name: processes with the same name tend to exit together.
+        # All nodes run on one computer. Choose one node per name prefix (the part before "/") instead, because nodes
+        # with the same prefix, such as a supervisor and its workers, tend to exit together.
         chosen = _first_of_each_machine(ranked, {})
         if len(chosen) < REPLICAS:
             chosen = ranked
@@ -153,7 +156,7 @@ def one_per_machine(
 
 
 def _first_of_each_machine(nodes: Sequence[PlacementCandidate], machine_ids: MachineIds) -> list[PlacementCandidate]:
-    """Keep the first node of each machine. A machine's nodes share a machine name (and so a disk), or an id."""
+    """Keep the first node of each machine. Nodes share a machine if their machine names or machine ids are equal."""
     firsts = []
     names: set[str] = set()
     ids: set[str] = set()
@@ -319,7 +322,8 @@ class MoveProgress:
             if own not in now or not before:
                 continue
             needed = len(before) - majority(before) + 1
-            if own in before:  # This node already has the writes that it acknowledged.
+            # An old replica needs more data only if the shard now has fewer replicas. Its own copy is one source.
+            if own in before:
                 needed = needed - 1 if len(now) < len(before) else 0
             if needed:
                 self._missing[shard] = dict.fromkeys(node for node in before if node != own)

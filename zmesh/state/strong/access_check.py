@@ -40,7 +40,8 @@ from zmesh.state.strong.voters import VOTERS_PREFIX
 # This is the key prefix of singletons, periodic work and keyed agents.
 WORK: Final = "~work/"
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
-# The placement table of keyed agents is stored under "~work/NAME/" followed by one of these names. "" is all of it.
+# Keyed agents store their placement table under "~work/NAME/node" and "~work/NAME/slot". The empty string matches a
+# read of the whole prefix "~work/NAME/".
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
 # These names follow "~job/NAME/data/TOKEN/" in the keys of a job's data.
@@ -104,9 +105,9 @@ class StrongAccessCheck:
         return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
-        """Return the request without the leases of locks and keyed agents that the node may no longer hold.
+        """Remove from a renewal request the leases of locks and jobs that the policy no longer lets the node hold.
 
-        These leases are not revoked, because their holder may still rely on them. They expire.
+        These leases are left to expire. Revoking them would free a lock while its holder still believes that it has it.
         """
         if self._access.policy is None:
             return message
@@ -123,9 +124,11 @@ class StrongAccessCheck:
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """Yield each required permission once, except for two cases that need no policy check.
 
-        A host of keyed agents may read their table, as their callers do. And a node that may replicate state is not
-        checked for ``PLACING``: a dry-run policy would report a write that the node would not attempt if that policy
-        were enforced.
+        A node that may serve a name (``OFFER``) does not also need the right to call it (``ASK``). This lets a host of
+        keyed agents read their placement table.
+
+        A node that may replicate state is not checked for ``PLACING``. A dry-run policy would otherwise report false
+        violations: if that policy were enforced, a node without the right would not attempt the write.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -214,7 +217,7 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
-    """Yield the permission needed to access a key. A prefix needs access to all keys below its last dot or slash."""
+    """Yield the permission needed to access a key. A prefix such as "a.b" needs access to all keys under "a."."""
     if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
         yield from _need_of_job(act, key, None)
         return
@@ -251,7 +254,8 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
     if not name:
-        # This key is in the list of functions. Any node may read it, because the registry also shows their names.
+        # Keys under "~job//" list the functions that have jobs. Reading them needs no permission, because the registry
+        # shows function names to every node anyway.
         if act is Act.WRITE:
             yield Act.ASK if value == b"" else Act.OFFER, remainder or ANYTHING
         return

@@ -1,4 +1,7 @@
-"""``ReplicaHost`` runs the machine's Raft replicas whose file locks this process holds, and routes their messages."""
+"""``ReplicaHost`` runs the machine's Raft replicas whose file locks this process holds, and routes their messages.
+
+In this file, a *member* is a replica in the Raft group, not a node. Any node that can open its files can run it.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,8 @@ PRECEDENCE_S: Final = 1.0
 # ``OFFER_AGAIN`` is the backoff if it responds but then does not take the released replica.
 ASK_AGAIN: Final = Backoff(4.0, 60.0)
 OFFER_AGAIN: Final = Backoff(4.0, 3600.0)
-# After this long without a leader, all replicas of the home directory start, because the known voters may be outdated.
+# After this long without a leader, a node starts every replica in its home directory, not only the known voters. The
+# list of voters may be outdated, so the election may need a replica that is not on it.
 LEADERLESS_S: Final = 3.0
 LOCKED_S: Final = 8.0  # A process is reported if it holds a replica's lock for this long without running the replica.
 # A replica file that could not be opened is retried at this interval.
@@ -55,7 +59,7 @@ HAND_OVER_S: Final = 0.5
 class _Offer:
     """The retry state for handing a replica over to one better-ranked node."""
 
-    # This identifies that node's process. The backoff is reset when the node restarts.
+    # This is the incarnation of the better-ranked node. If it changes, that node has restarted, and the backoff resets.
     incarnation: int
     next_at: float = 0.0
     ask_again_s: float = 0.0
@@ -110,7 +114,7 @@ class ReplicaHost:
         self.hosted: dict[str, HostedReplica] = {}
         # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
         self.is_waiting = False
-        # These members have damaged files, and have asked this leader to remove them from the group.
+        # These Raft members have reported damaged files. This node, as the leader, must remove them from the group.
         self.damaged: dict[str, None] = {}
         self._settings = settings
         self._own = settings.own
@@ -125,7 +129,7 @@ class ReplicaHost:
         self._responds = responds
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
-        # This is the last known placement, which ``_notify_of_moves`` compares with the current placement.
+        # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
         # These fields cache ``_scan`` of the home directory: each node's storage, the nodes that have replica files,
         # and the state of the mesh for which the scan is valid.
@@ -135,7 +139,7 @@ class ReplicaHost:
         # This maps each replica that should run, but has no host, to the time when that was first noticed.
         self._free_since: dict[str, float] = {}
         self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (member, better host).
-        # Another process held the locks of these members at the last attempt to take them.
+        # This node could not take these replicas at its last attempt, because another process held their file locks.
         self._locked_out: dict[str, ReplicaStorage] = {}
         self._releasing: dict[str, asyncio.Task[None]] = {}
         # These replicas belong to a different Raft group, so this node never starts them again.
@@ -160,7 +164,7 @@ class ReplicaHost:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The value of ``NodeRecord.replicas``. A damaged replica is listed too, so that the leader can readmit it."""
+        """The replicas that this node announces. Damaged ones are included, so that the leader can readmit them."""
         return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
 
     # -- taking replicas -----------------------------------------------------------------------------------------------
@@ -204,11 +208,15 @@ class ReplicaHost:
         return self.hosted[name]
 
     def take_to_found(self, name: str) -> HostedReplica | None:
-        """Lock the member that is to create the group. If its node exited before doing so, act on its behalf."""
+        """Lock the replica that is to create the Raft group. Returns None if this node must not create the group.
+
+        ``name`` is normally this node. It may be another node of this home directory that exited before creating it.
+        """
         if name in self.hosted:
             return self.hosted[name]
         if name == self._own:
-            # If the replica already exists, do not take it back: it may have been released for a better-ranked node.
+            # If the replica's file exists, the group has been created already. Do not lock the file again, because this
+            # node may have just released it for a better-ranked node.
             return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
         placement = self.placement
@@ -261,7 +269,7 @@ class ReplicaHost:
         locked = {}
         for name, storage in self._locked_out.items():
             holder = storage.lock_holder()
-            # A lock holder that is up is not reported, because it is still opening the file.
+            # Report the lock's holder only if it is not up. A node that is up is probably still opening the file.
             if holder is not None and holder.node_id not in self.placement.nodes:
                 locked[name] = str(holder)
         for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
@@ -273,24 +281,26 @@ class ReplicaHost:
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Read the home directory again if the record of a node of this machine has changed, or a replica has moved."""
-        # Skip the scan on workers without a vote, because a server may have many of them.
+        # A node that never takes over replicas, such as a worker, checks only its own file. A server may have many
+        # workers, and each would otherwise read the directories of all the others.
         if not may_take_over(own, self._own) and not self.names:
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            # The record's version also changes if the node ran a replica only briefly, between two scans.
+            # Include the record's version, to notice a node that created and released a replica between two scans.
             (name, record.incarnation, record.version)
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
         ]
         if (near, placement.hosts) != self._scanned_for:
-            with suppress(KeystoreError):  # The directory is gone. The code that writes to it reports that.
+            # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
+            with suppress(KeystoreError):
                 self._home = storage.of_all_nodes()
                 self._stored = [name for name, each in self._home.items() if each.exists()]
                 self._scanned_for = near, placement.hosts
 
     def is_stored(self, name: str) -> bool:
-        """Whether this home directory has a member's files, and this node would run them if no other did."""
+        """Whether this home directory has the files of the replica ``name``, and this node is allowed to run it."""
         own = self.placement.nodes.get(self._own)
         return own is not None and name in self._stored and self._may_host(own, name)
 
@@ -298,9 +308,10 @@ class ReplicaHost:
         return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
 
     def _needed(self, now: float, free: list[str]) -> list[str]:
-        """Return the free replicas that should run: the voters, or one replica if this machine would have none.
+        """Choose which of the ``free`` replicas, which no node is running, should be started.
 
-        Any further replicas are left over from earlier versions.
+        Voters always run. A non-voter runs only if the machine would otherwise have no replica. (Older zmesh releases
+        could leave several replicas on one machine.)
         """
         if now - self._leaderless_since >= LEADERLESS_S:
             return free
@@ -316,8 +327,10 @@ class ReplicaHost:
         if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
             return False
         if name in self.placement.nodes and not self.placement.supports_hosting(name):
-            return False  # The owner runs an earlier version, which opens the file without the lock.
-        # A policy gives its rights to machine names, so no node may act under another machine's name.
+            # The node that created the replica runs an older zmesh release, which opens the file without locking it.
+            return False
+        # An access policy grants rights by machine name. While one is enforced, a node may therefore run only replicas
+        # that have its own machine name.
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
     def _other_hosts(self, name: str) -> list[NodeRecord]:
@@ -332,7 +345,7 @@ class ReplicaHost:
         return [record.node_id for record in self._other_hosts(name) if placement.rank(record, name) < rank]
 
     def _reopen(self, now: float) -> None:
-        """Try again to open the files that a command, or a node of an earlier version, may have had open."""
+        """Retry opening the replica files that failed to open, for example because another process was using them."""
         if now >= self._reopen_at:
             self._reopen_at = now + REOPEN_S
             for name, hosted in self.hosted.items():
@@ -358,13 +371,14 @@ class ReplicaHost:
         if name == self._own:
             return False
         if hosted.lifecycle.is_vacant:
-            # Release the lock, because the node after which the member is named needs it to rejoin the group.
+            # The replica has no files. Release its lock, or the node ``name`` could not rejoin the Raft group.
             return True
         if self._is_of_another_group(hosted):
             self._foreign[name] = None
             return True
         is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
-        # A machine that has lost the right to hold the store keeps running it, to hand it over.
+        # If the policy no longer lets this machine store state, keep its replica running anyway. The Raft group may
+        # need that replica's vote and log to move the store to other machines.
         is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
         return is_surplus or not (is_forbidden or self._may_host(own, name))
 
@@ -380,9 +394,10 @@ class ReplicaHost:
             self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
 
     async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
-        """Release a replica if the better host answers a ping.
+        """Release a replica for the better-ranked node ``host``, if that node answers a ping.
 
-        Each release interrupts the store and restarts its lease timers, so it must not be wasted on a blocked host.
+        Each release interrupts the store and restarts its lease timers. The ping avoids that cost if ``host`` has a
+        blocked event loop, and could not take the replica anyway.
         """
         if not await self._responds(host):
             offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
@@ -404,7 +419,7 @@ class ReplicaHost:
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
-        """Whether a replica is left over from before a restore. This node keeps the group that it ran first."""
+        """Whether a replica is in another Raft group than this node's first one, as after restoring a backup."""
         groups = [each.lifecycle.group_id for each in self.hosted.values() if each.lifecycle.replica is not None]
         return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
 
@@ -428,10 +443,11 @@ class ReplicaHost:
             await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
         if replica is not None and (not self._is_leaving or self._other_hosts(hosted.name)):
-            hosted.server.stop()  # The server's watchers move to the next host.
+            # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
+            hosted.server.stop()
 
     def has_heir(self, name: str) -> bool:
-        """Whether another node will run this replica when this node has left, and is as likely to stay."""
+        """Whether another node can take over this replica, and is at least as likely to stay up as this node."""
         own = self.placement.nodes.get(self._own)
         return own is not None and any(
             each.voter_preference <= own.voter_preference for each in self._other_hosts(name)
@@ -458,7 +474,7 @@ class ReplicaHost:
             await asyncio.wait(self._releasing.values())
 
     async def close(self) -> None:
-        """Close the files for the next start. A file that fails to close stays locked until the process ends."""
+        """Close and unlock the replicas' files. A file that fails to close stays locked until the process ends."""
         await self.leave()
         await self._tasks.close()
         for hosted in list(self.hosted.values()):
@@ -468,10 +484,11 @@ class ReplicaHost:
     # -- messages between members --------------------------------------------------------------------------------------
 
     def send(self, sender: str, receiver: str, service: Service, payload: bytes, stream: int = 0) -> None:
-        """Send a message from a member that runs here to another member. It may be lost.
+        """Send a message from the local Raft replica ``sender`` to the replica ``receiver``. The message may be lost.
 
-        If both members run on their owners, the message has the format of earlier versions. Otherwise it names both
-        members, and is not sent to an earlier version, which would attribute it to this node.
+        If both replicas run on the nodes that they are named after, the connection identifies them, and the payload is
+        sent as it is. Otherwise, a ``MemberMessage`` adds both names. Older zmesh releases do not support that wrapper,
+        so nothing is sent to them in that case.
         """
         if receiver in self.hosted:
             self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))
@@ -493,7 +510,7 @@ class ReplicaHost:
         self.receive(node_id, decode_member_message(payload))
 
     def receive(self, node_id: str, message: MemberMessage) -> None:
-        """Handle a message, unless its member no longer runs on the node that sent it. Raises ``ProtocolViolation``."""
+        """Deliver a message, unless the sending replica has moved off ``node_id``. Raises ``ProtocolViolation``."""
         if (message.sender not in self.hosted and node_id in self.placement.hosts_of(message.sender)) or (
             message.sender == node_id and node_id not in self.placement.hosts
         ):
@@ -533,10 +550,10 @@ class ReplicaHost:
             self._changed()
 
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
-        """Whether to accept a member's messages from this node.
+        """Whether the local replica ``hosted`` accepts messages that ``node_id`` sends for the replica ``member``.
 
-        A member that has lost the right to hold the store still takes part, so that it can hand the store over, even to
-        a replica that has no log yet.
+        A machine that the policy no longer lets store state is still accepted while its replica is in the Raft group,
+        or while ``hosted`` knows no group yet. Otherwise, that machine could not hand its log over to a successor.
         """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):
@@ -565,7 +582,7 @@ class ReplicaHost:
                 hosted.lifecycle.peer_changed(member)
 
     def node_lost(self, node_id: str, *, only_if_matched: bool = False) -> None:
-        """Forget the replication progress of a node's members, because its process may have ended."""
+        """Forget the replication progress of the replicas on a node, because the node's process may have ended."""
         for member in self.placement.members_on(node_id) if self.hosted else ():
             self._member_lost(member, only_if_matched=only_if_matched)
 
@@ -579,7 +596,7 @@ class ReplicaHost:
                 replica.peer_lost(member)
 
     def _notify_of_moves(self, placement: ReplicaPlacement) -> None:
-        """Treat a member that has changed hosts as restarted, even if no connection has broken."""
+        """Treat a replica that has moved to another node as restarted, even if no connection has broken."""
         before = self._hosts
         self._hosts = placement.hosts
         for member, hosts in placement.hosts.items():

@@ -25,7 +25,8 @@ class ReplicaPlacement:
     def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
         self.records = records
         self.nodes = {record.node_id: record for record in records if not record.client}
-        # These nodes belong to a recovered Raft group, and are allowed to hold the store.
+        # These nodes report a Raft group that an operator has recovered after a loss of quorum. Reports from nodes that
+        # may not hold a replica are ignored.
         self.recovered = [
             record
             for record in self.nodes.values()
@@ -49,7 +50,7 @@ class ReplicaPlacement:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """Return the members on whose behalf a node may send messages."""
+        """Return the Raft replicas that a node runs. Its own name is included, unless that replica runs elsewhere."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -57,17 +58,17 @@ class ReplicaPlacement:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
     def member_records(self) -> Sequence[NodeRecord]:
-        """Return the node record of each running replica's host, with the Raft member's name as its ``node_id``.
+        """Return the node record of each running replica's host, with the replica's name as its ``node_id``.
 
-        After a recovery, these are only the members of the latest group: a former voter that returns has outdated keys.
+        If an operator has recovered the store, replicas of the old Raft group are left out as stale.
         """
         return self._members
 
     def _is_superseded(self, record: NodeRecord) -> bool:
-        """Whether a recovered group has replaced this member's group.
+        """Whether a replica belongs to an old Raft group, which an operator has replaced by recovering the store.
 
-        Earlier versions name no group, so any recovery replaces theirs. A store that was restored from a backup has an
-        unrelated group, which is not replaced.
+        Older zmesh releases announce no group id, so after any recovery their replicas count as replaced. Restoring a
+        backup creates an unrelated group, which a recovery of the original group does not replace.
         """
         group_id = record.strong_group
         return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
@@ -85,17 +86,19 @@ class ReplicaPlacement:
         """Rank a node as the host of a member; lower is better. A replica does not move between equal ranks."""
         is_dedicated = is_store_node(record.node_id)
         return (
-            # Earlier versions can reach a Raft member only on the node after which it is named.
+            # While an older zmesh release is in the mesh, prefer the node that the replica is named after. Those
+            # releases cannot reach the replica on any other node.
             self.has_earlier_versions and record.node_id != member,
             machine_of(record.node_id) != machine_of(member),
-            # A dedicated store process that needs a relay ranks worse: the firewall may be open only for the main node.
+            # Avoid a dedicated store process that is reachable only through a relay. The firewall may still allow
+            # direct connections to the machine's main node.
             is_dedicated and bool(record.via),
             not is_dedicated,
             record.voter_preference,
         )
 
     def possible_members(self) -> list[NodeRecord]:
-        """Return the records of all replicas and all other nodes, each under its present or future member name."""
+        """Return a record for each running replica, and for each node that could start a replica under its own name."""
         return [
             *map(self._record_as, self.hosts),
             *(each for name, each in self.nodes.items() if name not in self.hosts),
@@ -172,7 +175,8 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     """Whether to trust a node's claim to host a member. A host receives the log, and acts on the member's behalf."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # Without a policy, trust other machine names too: the home directory that created the mesh can have several.
+    # Nodes with different machine names can share replica files, if they use the home directory that created the mesh.
+    # So accept the claim, unless a policy is enforced or the node's machine is ephemeral.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 
@@ -183,10 +187,10 @@ def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRec
 
 
 def may_take_over(record: NodeRecord, member: str) -> bool:
-    """Whether a node takes over the replica of another node of its home directory.
+    """Whether the node of ``record`` may run the replica ``member``, which another node of its home directory created.
 
-    The home directory that created the mesh can have several certified names. A program that has chosen a name takes
-    over only the replicas of that name.
+    Nodes with different machine names can share the home directory that created the mesh. If a program has chosen its
+    own node name (``NAMED``), it takes over only replicas with the same machine name.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False
