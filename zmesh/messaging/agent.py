@@ -97,9 +97,10 @@ _DEFAULT_SETTINGS: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
 _BYTES: Final = Encoding.BYTES
-# A timeout of any other type is validated by ``check_seconds``.
+# A timeout of these types needs only a quick range check. Any other value is passed to ``check_seconds``.
 _TIMEOUT_TYPES: Final = (float, int)
-# A node announces its whole agent list to the mesh, so the minimum interval for that grows by this much per agent.
+# Each announcement lists all agents of the node. To bound that cost, the minimum interval between announcements grows
+# by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 # When an agent sends a message before the registry lists it, its node is remembered for this long, so that it can be
@@ -222,11 +223,11 @@ class Agent:
         except TypeError:
             check_destination(to)
             raise
-        # One condition with assignments: each attribute is read once, and only if the checks before it have passed.
+        # Use the cached route if it has the same options and its outbox has room. ``:=`` saves attribute lookups.
         if (
             route is not None
             and priority is route.priority
-            # Comparing by identity sends an equal float to the slow path, which rejects it.
+            # With ``==``, an invalid 5.0 would match a cached 5, and would skip the validation of the slow path.
             and ttl_ms is route.ttl_ms
             and message_type is route.message_type
             and encoding is route.encoding
@@ -409,7 +410,7 @@ class Agent:
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        # Without this check, None would broadcast the message.
+        # Reject None here, because the internal ``publish`` below would take it as a broadcast to all agents.
         if type(group) is not str:
             checked_group_name(group)
         agent_id = self.agent_id
@@ -585,7 +586,7 @@ class Agent:
 
 
 class Metadata(dict[str, str]):
-    """A dictionary whose changes go through ``change(metadata=...)``, which gets the new content and may refuse it."""
+    """An agent's metadata. Each mutation first passes the new content to ``change``, which raises if it is invalid."""
 
     def __init__(self, content: Mapping[str, str], change: Callable[..., None]) -> None:
         super().__init__(content)
@@ -937,7 +938,7 @@ class AgentManager:
         tracing = self.tracing
         from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
-        # A span that is not recorded only contributes headers, so a cached route can be used.
+        # An unsampled span need not time the send, so try the fast path, and only attach the trace headers.
         if span is None or not span.is_recording():
             trace = tracing.headers(span)
             if receipt := agent._routes.try_send(
@@ -1019,7 +1020,7 @@ class AgentManager:
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
                 else:
                     continue
-            # The message has not been sent completely, so another agent can safely receive it.
+            # The node was lost before the whole message was sent, so retrying with another agent creates no duplicate.
             except PeerLost:
                 if outbox.closed is not None and self._is_current(outbox):
                     raise
@@ -1115,7 +1116,8 @@ class AgentManager:
         data = checked_payload(payload, self._runtime.max_message_bytes)
         sealer = self._runtime.sealer
         purpose = purpose_of_message(from_agent, to_agent)
-        # Durable messages use no session key, because the reader may be downgraded while the message is stored.
+        # Seal a durable message in the older format, without a session key. While the message is stored, the receiving
+        # node may be downgraded to a version that cannot read session keys.
         if is_durable:
             data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
@@ -1123,7 +1125,7 @@ class AgentManager:
                 from_agent, to_agent, data, message_type, priority, ttl_ms, encoding, is_sealed=True
             )
         key = None
-        # The header of a session key is larger, and must not push a message over the size limit.
+        # Sealing with a session key adds a larger header, so use such a key only well below the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)

@@ -24,10 +24,12 @@ MAX_BLOCKED_TOKENS: Final = 256
 BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
 BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
 YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
-# A sender in a tight loop or in a handler yields to the event loop only after this long. Handlers yield rarely because
-# their agent's next message may start while they are suspended.
+# A sender that is in a tight loop or in a handler yields to the event loop only after this long. Yielding suspends a
+# handler, which lets the agent's next message start before the current one is finished.
 LATE_YIELD_AFTER_S: Final = 1.0
-DRAIN_SHARE: Final = 0.1  # A blocking sender waits up to this fraction of its pause for large messages to be sent.
+# A sender that blocks the event loop between sends also stalls large messages in transit. So its send waits for them,
+# for up to this fraction of the time since its previous send.
+DRAIN_SHARE: Final = 0.1
 MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
 # All sends in this interval share one wait for connections, so that a loop over many new peers stays fast.
 CONNECT_INTERVAL_S: Final = 1.0
@@ -54,8 +56,9 @@ class SendPacer:
         self._links = plane.links
         self._publisher = publisher
         self._thread = LoopThread(runtime.loop)
-        # This is the id of the loop's thread during batching, and otherwise 0, so one comparison checks both the mode
-        # and the caller's thread. A simulation always batches, because nothing can block its clock.
+        # This is the id of the event loop's thread while batching, and otherwise 0. So one comparison tells a sender
+        # that batching is on and that it is in the right thread. A simulated loop cannot be blocked, so it always
+        # batches.
         self.batching_thread = self._thread.ident if getattr(runtime.loop, "is_simulated", False) else 0
         self._tokens = 0.0
         self._active_at = -inf  # The last send, flush or batching period ended at this time.
@@ -125,7 +128,8 @@ class SendPacer:
         """Start a batching period. Returns False if the timer thread that would end the period cannot be started."""
         if not self._timer.prepare():
             return False
-        self._tokens = 1.0  # The first send after the period flushes what is left of the batch.
+        # Leave one token, so that the first send after the period flushes any messages that are still queued.
+        self._tokens = 1.0
         self.batching_thread = self._thread.ident
         self._timer.start(BATCHING_S)
         return True

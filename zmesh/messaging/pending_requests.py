@@ -57,7 +57,8 @@ logger = logging.getLogger("zmesh.requests")
 TOO_LATE: Final = (
     "the deadline of the request that this handler is processing has passed, so its caller is no longer waiting"
 )
-EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"  # The gateway raises an exception of this name.
+# A gateway reports this error type if it loses the external worker that runs a call. The caller gets ``PeerLost``.
+EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"
 # The error types of FAILURE records: the agent is too slow, the node has no such agent, or the policy forbids the call.
 MAILBOX_FULL: Final = "MailboxFull"
 UNKNOWN_AGENT: Final = "UnknownAgent"
@@ -108,7 +109,7 @@ class OpenRequests:
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Await ``waiting``, a request's wait for send capacity. Raises ``RequestTimeout`` or ``PeerLost``."""
+        """Await ``waiting``, which ends when a request may be sent. Raises ``RequestTimeout`` or ``PeerLost``."""
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
@@ -181,7 +182,8 @@ class OpenRequests:
         requests = outbox.requests
         outbox.requests = {}
         for number, request in requests.items():
-            # The peer may only be suspended. If it resumes, it should not start the handler.
+            # Queue a CANCEL in case the peer is only paused: if it resumes, it should not run a request that has
+            # failed.
             outbox.append_about(CANCEL, request.route, number)
             if not request.future.done():
                 request.future.set_exception(type(error)(*error.args))
@@ -241,7 +243,8 @@ class OpenRequests:
             except (KeyError, asyncio.InvalidStateError):  # The request has ended, or its caller was cancelled.
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
-            # One measurement stands for the whole record group, because reading the clock costs as much as an answer.
+            # Record the last request's latency for all replies of the group. Reading the clock for each reply would
+            # double the cost of processing it.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests with progress, keepalives or streams -----------------------------------------------------------------
@@ -319,9 +322,10 @@ class FollowedRequest:
         sink: StreamSink | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Track a request that times out at ``until`` (``timeout_s`` after its start), or after ``idle_s`` idle."""
+        """Track a request that times out at the time ``until``, or when nothing arrives for ``idle_s`` seconds."""
         self.until = until
-        self.timeout_s = timeout_s  # If None, only an inherited deadline applies.
+        # This is the timeout that the caller has set, or None if the caller has set none.
+        self.timeout_s = timeout_s
         self.idle_s = idle_s
         self.on_progress = on_progress
         # The sink does the flow control of a stream. It is None for other requests.
@@ -370,11 +374,11 @@ class FollowedRequest:
 
 
 def ttl_of(timeout_s: float) -> tuple[int, float, float]:
-    """Return ``(ttl_ms, min_s, max_s)``. Every timeout with ``min_s < timeout_s <= max_s`` has this ttl.
+    """Convert a timeout to ``(ttl_ms, min_s, max_s)``. All timeouts with ``min_s < timeout_s <= max_s`` get that TTL.
 
-    The ttl is rounded up, by a sixteenth at most. So requests that a handler makes one after the other, each with a
-    little less time, share their route and their record group. A timeout that is too long for the wire has 0, which is
-    no limit.
+    The TTL is rounded up by at most a sixteenth, because only requests with equal TTLs can share a cached route and a
+    record group. Without rounding, each request that inherits a handler's deadline would have a different TTL. A
+    timeout that is too long for the wire format gives 0, which means no limit.
     """
     # Cap the timeout first, because ``ceil`` overflows on infinity.
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)
@@ -407,7 +411,7 @@ def without_deadline() -> Generator[None]:
 
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
-    # Round the timeout, because the wait for the initial sync may have been subtracted from it.
+    # Round the timeout, so that the user sees 5 s and not 4.9998 s if a wait during startup was subtracted from it.
     shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s
     error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
     error.agent_id = agent_id

@@ -72,7 +72,8 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self.requests = requests
         self.full_mailboxes = FullMailboxes()
-        # These callbacks get a node id, an error, and the record number below which replies are lost, or None for all.
+        # These callbacks get ``(node_id, error, below)`` when a session is lost. Requests with a record number less
+        # than ``below`` will get no reply. If ``below`` is None, that applies to all requests to the node.
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
@@ -137,7 +138,8 @@ class RecordDispatcher:
         credit_window: CreditWindow,
     ) -> int:
         kind = record_group.kind
-        # The access check has delayed these CANCEL, CREDIT or WATCH records, to keep them behind their requests.
+        # CANCEL, CREDIT and WATCH records get here only if they were queued behind a request that awaited its access
+        # check. They are not messages for the mailbox, so dispatch them by their kind.
         if kind > REQUEST and kind in ABOUT_REQUESTS:
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
         mailbox = self.mailboxes.get(record_group.to_agent)

@@ -16,14 +16,15 @@ from zmesh.messaging.protocol.session import SendSession
 from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)
-# In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
-# into the large slots of the shared memory.
+# During a burst, frames grow to this size, because sending an additional frame costs more than copying 64 KiB. The size
+# is small enough that a default credit window of such frames fits into the shared-memory transport's buffers.
 BURST_FRAME_BYTES: Final = 640 * 1024
 # A large payload is normally sent at once, in its own frame. A burst begins after ``BURST_AFTER`` large payloads that
 # are at most ``BURST_GAP_S`` apart. In a burst, payloads up to ``BUNDLED_BYTES`` wait for the flush and share a frame.
 BUNDLED_BYTES: Final = 512 * 1024
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # The last payload may overfill the frame.
-# In shared memory, a frame costs as much as copying several payloads. Encrypted bundles gain nothing from this size.
+# Bundles for a peer on this machine grow to this size, because copying into shared memory is cheap compared with
+# sending another frame. Over an encrypted connection, larger bundles are not faster.
 LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
@@ -73,7 +74,8 @@ class LargePayloadSender:
         self.chunk_lock = PriorityLock()
         # This counts the senders that wait for the chunk lock, by priority and mailbox.
         self._lock_waiters: dict[tuple[int, int | None], int] = {}
-        # The link's next flush sends and clears the bundle. Only the record numbered ``_next_bundled`` can extend it.
+        # These payloads will share the attachment of the next frame. Their records must be consecutive, so a payload
+        # can be added only if its record gets the number ``_next_bundled``.
         self.bundle: list[bytes] = []
         self._next_bundled = 0
         self.peer_takes_bundles = False
@@ -88,7 +90,7 @@ class LargePayloadSender:
     async def wait_for_room(
         self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
     ) -> None:
-        """Wait for room, and for earlier messages to this mailbox that need the chunk lock, to preserve their order."""
+        """Wait until ``size`` bytes may be sent without overtaking a chunked message to the same mailbox."""
         if self._outbox.budget > 0:
             return
         ticket = self._outbox.new_ticket()
@@ -133,7 +135,7 @@ class LargePayloadSender:
         ):
             if self._next_bundled != self._outbox.next_record or not self.bundle:
                 if self._outbox.record_groups:
-                    # Bundled payloads must belong to the first records of their frame.
+                    # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
                     self._outbox.flush()
                 self._next_bundled = self._outbox.next_record
                 self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
@@ -168,9 +170,9 @@ class LargePayloadSender:
         return number
 
     def _grow_bundle(self, size: int) -> bool:
-        """Make room in a full bundle for more payloads of this size. Returns whether there is room now.
+        """Raise the size limit of a full bundle if the peer is on this machine. Returns whether there is room now.
 
-        The frame grows only when bundled payloads have filled it, so that small records never get all of the room.
+        The limit is raised only when the bundle is full. Otherwise, small records could fill the large frame.
         """
         if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
             return False
@@ -217,7 +219,8 @@ class LargePayloadSender:
                     ticket = self._outbox.new_ticket()
         finally:
             self.chunk_lock.leave()
-            # This sender was woken with room for its whole remaining payload. Pass the unused room on.
+            # When this sender was woken, room was set aside for its whole remaining payload, but it sent one chunk at
+            # most. Wake other senders to use what is left.
             self._outbox.wake_senders()
 
     async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
@@ -234,13 +237,14 @@ class LargePayloadSender:
                 del self._lock_waiters[key]
 
     def fits_one_piece(self, size: int, priority: int) -> bool:
-        """Whether a payload is sent in one piece. The limit is higher if an urgent payload would wait for the lock."""
+        """Whether a payload needs no chunks. An urgent payload gets a higher limit, to bypass a held ``chunk_lock``."""
         is_urgent = priority >= HIGH and self.chunk_lock.is_taken
         return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
 
     def end_of_chunk(self, total: int, offset: int) -> int:
         size = self._congestion.chunk_bytes
-        # The chunk that exhausts the credit may overdraw it, so let that chunk fill the congestion window.
+        # A chunk may exceed the remaining credit. If this is the last chunk before the sender must wait for credit,
+        # make it as large as the congestion window allows.
         if 0 < self._sending.room_bytes <= size:
             size = max(size, min(self._sending.path_room_bytes, ATTACHMENT_BYTES))
         return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
@@ -289,11 +293,11 @@ class LargePayloadSender:
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Subtract the time that a message has waited from its TTL. A route with a TTL is used for one message only."""
+        """Set the route's TTL to the time left until ``expires_at``. No other message may share the route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
 
     def close(self) -> None:
-        """Drop the bundle, and break the reference cycle with the link. A sender's route keeps the link alive."""
+        """Drop the unsent bundle, and break the reference cycle with the link, so that the link is freed promptly."""
         self.bundle.clear()
         self._outbox = weakref.proxy(self._outbox)

@@ -65,15 +65,19 @@ from zmesh.transport.interfaces import PeerAddress
 
 LEAVE_LINGER_MS: Final = 500
 HIGH: Final = int(MessagePriority.HIGH)
-# No record has this number. Asking for its outcome sends a record whose only effect is to be acknowledged.
+# Record numbers start at 1, so ``AskOutcome(NO_RECORD)`` is a no-op. A link sends it to get an acknowledgement.
 NO_RECORD: Final = 0
-# Frames grow only if their records average more than this. Many small records would block the receiver's event loop.
+# A busy link switches to larger frames only if its average record is larger than this. A large frame of small records
+# would have so many messages that handling them would block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
-# A memoryview that a handler keeps pins its whole bundle in shared memory. At this limit, the peer stops bundling.
+# A bundle is several payloads in one buffer, which stays allocated while a handler keeps a memoryview of any of them.
+# When this many bundles are pinned like that, the peer is told to send payloads separately.
 MAX_PINNED_BUNDLES: Final = 3
-# Up to this many repairs wait for a new connection. They carry a topic's first messages to wildcard subscribers.
+# Repairs (published frames resent to one peer) are dropped if there is no connection. Before the first connection, up
+# to this many are kept instead, because a wildcard subscriber gets a topic's first messages as repairs.
 MAX_EARLY_REPAIRS: Final = 16
-# Acknowledgements of these records are delayed longer: no receipt waits, and they can usually ride on the next frame.
+# No sender awaits the acknowledgement of these kinds of records, and a frame in the opposite direction usually follows
+# soon. So the acknowledgement is delayed longer, to be piggybacked on that frame.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
@@ -146,7 +150,7 @@ class Link(FrameOutbox):
         "wait_for_room",
     )
 
-    # These methods of ``Outbox`` are bound directly to ``LargePayloadSender`` and ``AnswerSender``, to save a call.
+    # ``__init__`` sets these ``Outbox`` methods to bound methods of helper objects, which saves a delegating call.
     add_to_bundle: Callable[..., int]
     send_large: Callable[..., Coroutine[Any, Any, int]]
     wait_for_room: Callable[..., Coroutine[Any, Any, None]]
@@ -161,7 +165,7 @@ class Link(FrameOutbox):
         address: PeerAddress | None,
         inbound: InboundSession | None,
     ) -> None:
-        """``inbound`` is the receiving session of an earlier link to this peer, so that nothing is delivered twice."""
+        """Create a link. Pass the previous link's ``inbound`` session, if any, to recognize records that are resent."""
         runtime = table.runtime
         super().__init__(
             runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
@@ -181,7 +185,7 @@ class Link(FrameOutbox):
         self.is_waking = False
         self._is_budget_open = True
         self._normal_frame_bytes = FRAME_BYTES
-        # These bytes of repairs were sent, but the congestion window does not count them yet.
+        # This many bytes of topic frames were retransmitted, and are not yet counted in the congestion window.
         self._unnumbered_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
@@ -227,7 +231,8 @@ class Link(FrameOutbox):
                 self.commit_frame(count, len(data) + sum(sizes), parts)
                 return
             data = self.encode_frame(first, record_groups)
-            # Requests and answers stay in small frames, so that both sides work at the same time.
+            # If senders have filled this frame with large records, allow a larger frame next time. Requests and answers
+            # are excluded: with small frames, the peer handles one frame while this node fills the next.
             if (
                 self.budget <= 0
                 and len(data) > count * BURST_RECORD_BYTES
@@ -302,10 +307,10 @@ class Link(FrameOutbox):
             self.answers.wake()
 
     def wake_senders(self) -> None:
-        """Wake the senders for which there is room.
+        """Wake the waiting senders whose messages now fit into the credit and the congestion window.
 
-        Woken senders run in the next tick of the loop. The budget stays closed until just before they run, or a new
-        message could overtake theirs. Senders that arrive in the meantime are woken right after them.
+        Woken senders run only in the next tick of the event loop, so a new sender could overtake them. Where order
+        matters, ``budget`` is therefore kept at 0 until then. New senders have to wait, and are woken afterwards.
         """
         waiters = self.waiters
         if not waiters.length or self.is_waking:
@@ -400,7 +405,8 @@ class Link(FrameOutbox):
         self.connection.last_used = self._clock()
         controls = self.controls
         if not self.connection.send((self.encode_frame(first, [], flags),)):
-            # Keep the control messages for the next connection. They make the link busy, so its timers must run.
+            # ``encode_frame`` has taken the control messages, but they were not sent. Put them back for the next
+            # connection, and have the link table run this link's timers until then.
             self.controls = controls
             if controls:
                 self._table.wake(self.node_id)
@@ -424,7 +430,11 @@ class Link(FrameOutbox):
         self._send_repair_frame(batch, size)
 
     def _send_repair_frame(self, repairs: list[bytes], size: int) -> None:
-        """Send repairs. They are not acknowledged, so an occasional record follows to confirm their arrival."""
+        """Retransmit topic frames to the peer, and count them in the congestion window.
+
+        The peer acknowledges only records, which repairs are not. So a no-op record follows from time to time, and its
+        acknowledgement also frees the window space of the repairs before it.
+        """
         if not self.connection.send((self.encode_frame(0, [], 0, repairs),)) or self.transport.is_local:
             return
         self._unnumbered_bytes += size
@@ -436,7 +446,7 @@ class Link(FrameOutbox):
             self._update_room()
 
     def room_for_repairs(self) -> int:
-        """How many bytes of repairs can be added now without delaying urgent messages."""
+        """How many bytes of retransmitted topic frames still fit into the congestion window."""
         return self.sending.path_room_bytes - self._unnumbered_bytes - sum(map(len, self.repairs))
 
     def _send_probe(self) -> None:
@@ -444,7 +454,7 @@ class Link(FrameOutbox):
         self._send_bare(FLAG_PROBE, self.sending.next_record)
 
     def refuse_session(self, session: int) -> None:
-        """Tell the peer to start a new session, after it addressed an earlier process or sent an oversized message."""
+        """Reject a session of the peer, because it predates this node's restart or carries an oversized message."""
         header = Frame(WIRE_VERSION, self.session, session, 0, 1, 0, self._runtime.wall_ms(), FLAG_RESET, [])
         self.connection.send((encode(header),))
 
@@ -487,11 +497,12 @@ class Link(FrameOutbox):
             and frame.ack == self.sending.next_record
             and len(record_groups) == 1
         ):
-            # Wake the requesters first: the next request leaves sooner, and carries the acknowledgement of this answer.
+            # This is the fast path for replies. Wake the requesters now, and defer the bookkeeping until they have run.
+            # Their next request then leaves sooner, and can carry the acknowledgement of this frame.
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
             return True
-        # Handlers need not schedule a flush, because ``settle`` flushes below.
+        # Pretend that a flush is scheduled, so that handlers that send do not schedule one. ``settle`` flushes below.
         self._flush_scheduled = True
         try:
             if is_plain:
@@ -500,7 +511,7 @@ class Link(FrameOutbox):
                 self._receive_contents(now, frame, size, attachment)
         finally:
             is_settled = self.settle(now)
-        # This bookkeeping comes last, so that it does not delay the answers.
+        # The remaining bookkeeping runs after ``settle`` has sent the handlers' answers, so it adds no latency to them.
         if not is_settled and frame.first + 1 == self.inbound.state.expected:
             self._lone_request = frame.first
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
@@ -522,7 +533,8 @@ class Link(FrameOutbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        # Trust announced features only if the frame names this session, which no other process of the peer accepts.
+        # A frame without records announces which optional formats the peer accepts. Use them only if the peer already
+        # knows this session. Otherwise, the peer could restart as an older version and get frames that it cannot read.
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             if (frame.bundle is not None) != self._large.peer_takes_bundles:
@@ -536,14 +548,15 @@ class Link(FrameOutbox):
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
-                # Only a bare frame can tell the peer to stop sending bundles.
+                # Handlers pin too many bundles. Tell the peer to stop bundling, which takes a frame without records.
                 self._send_bare(0)
         if frame.controls is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
         sending = self.sending
-        # Count the frames that congestion control is timing before the acknowledgement removes them.
+        # If frames are being timed, this acknowledgement may resize the congestion window. Check that first, because
+        # ``sending.receive`` removes the acknowledged frames from ``measured``.
         measured = len(self._congestion.measured)
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
@@ -571,10 +584,11 @@ class Link(FrameOutbox):
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
         was_given_up = bool(self.inbound.number) and not self.inbound.is_over
         if self.inbound.number:
-            # Request numbers begin again in a new session. A late answer would be matched with the wrong request.
+            # Cancel the handlers of the old session's requests. The new session reuses request numbers, so the peer
+            # would match their answers with the wrong requests.
             self._dispatcher.mailboxes.handlers.requester_lost(self)
         self.inbound = InboundSession(remote_session, self._table, self.node_id)
-        # A process numbers its sessions upwards from its incarnation.
+        # The peer's session numbers start at its incarnation, so a new session also reveals a newer incarnation.
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._begin_peer_session()
         if was_given_up:
@@ -583,7 +597,7 @@ class Link(FrameOutbox):
             self._table.report_renewed(self.node_id)
 
     def _begin_peer_session(self) -> None:
-        """Create the origin for the peer's current session. Messages of earlier sessions keep their origin and ids."""
+        """Create a new ``Origin``, so that the ids of messages received from now on name the peer's current session."""
         self.answers.set_peer_session(self.inbound.number)
         prefix = f"{self.node_id}:{self.inbound.number:x}:{self._runtime.node_id}:"
         self.origin = Origin(self.node_id, prefix, clock=self._clock)
@@ -809,7 +823,8 @@ class InboundSession:
         """
         record_groups = frame.record_groups
         record_group = record_groups[0]
-        # A chunk is always the only record group of its frame. Check its size before the frame counts as received.
+        # ``part`` is set if the frame carries a chunk of a large message, and nothing else. Reject an oversized message
+        # before ``state.receive`` accepts the frame, or the frame would be acknowledged.
         part = record_group.part
         if part is not None:
             self.reassembly.check_total(part[0], record_group.kind)
@@ -849,8 +864,8 @@ class InboundSession:
             # Charge each group by its own size. The frame's average would understate large messages among small ones.
             if is_large:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # The age includes the wait for a connection, and for the handlers of earlier groups in this frame. An
-            # answer has no TTL: its field ``ttl_ms`` holds the agent's load.
+            # The age, which is subtracted from the TTL, is the frame's delay at the sender plus the time spent on its
+            # earlier groups here. Answers have no TTL: they reuse ``ttl_ms`` to report their agent's load.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
@@ -924,7 +939,7 @@ class InboundSession:
         return False
 
     def release(self, size: int) -> None:
-        """Take back ``size`` bytes of credit from a handler or a queue, perhaps after the link was closed."""
+        """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
         self.state.consumed(self._runtime.clock(), size)
         link = self._table.by_node.get(self._node_id)
         if link is not None and link.inbound is self:

@@ -24,12 +24,14 @@ from zmesh.security.protocol.chains import show_span
 from zmesh.transport.interfaces import PeerAddress
 
 OVERSIZE: Final = "oversize_message"
-# Clocks that differ by more than this are reported. Even a busy machine does not leave a frame unread for so long.
+# Clock skew above this limit is reported. Skew is estimated from a frame's timestamp, so the limit must exceed the time
+# for which a busy machine may leave a frame unread.
 MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
 MAX_CLOSED_SESSIONS: Final = 16_384  # This is the largest possible number of members in a mesh.
-SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)  # A handshake takes milliseconds, or fails after 4 s.
+# The search for a peer's address is retried with this backoff. Its handshake takes milliseconds, or fails after 4 s.
+SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)
 
 
 class LinkTable:
@@ -98,8 +100,8 @@ class LinkTable:
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
-        # Do not take this number from the clock. If the clock were then set back, this node's next process could begin
-        # below numbers already used.
+        # Session numbers must increase across restarts, and each process starts from its clock-based incarnation. Count
+        # up by 1: a number taken from the clock could exceed the next incarnation if the clock were set back.
         self._last_session += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
@@ -108,7 +110,8 @@ class LinkTable:
         link = Link(self, node_id, incarnation, self._last_session, address, inbound)
         self.by_node[node_id] = link
         if inbound is not None and inbound.number and not inbound.is_over:
-            # Announce the new session to the peer with a record, because records are resent until they arrive.
+            # The peer still uses the session that this node has closed. Send a no-op record to announce the new
+            # session: unlike an empty frame, a record is resent until it arrives.
             link.append_control(AskOutcome(NO_RECORD))
             self.report_renewed(node_id)
         for callback in self.on_link:
@@ -147,13 +150,13 @@ class LinkTable:
         return self._finder.want(node_id)
 
     def link_connected(self, node_id: str) -> None:
-        """Report a new connection. A transport calls this instead of its link, to avoid a reference cycle."""
+        """Tell a peer's link that it is connected. A direct callback from the transport would be a reference cycle."""
         link = self.by_node.get(node_id)
         if link is not None:
             link.connected()
 
     def link_disconnected(self, node_id: str) -> None:
-        """Report that the connection to a node was lost, which is a hint for the membership."""
+        """Report a lost connection to the listeners, and to failure detection as a hint that the peer may be down."""
         self._timers.wake()
         self._peer_disconnected(node_id)
         for callback in self.on_disconnected:
@@ -330,10 +333,12 @@ class LinkTable:
         self._closed_sessions.pop(node_id, None)
 
     def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
-        """Drop the session of a peer that has long been gone, unless it is needed to recognize duplicates.
+        """Free the inbound session of a long-absent peer. If the peer ``may_return``, keep it to detect duplicates.
 
-        A partly received message can take 64 MiB, so its session is dropped too, provided that some data was
-        acknowledged. The peer then cannot resend from the start: on its return it is refused, and reports ``PeerLost``.
+        A session with a partly received message, which can take 64 MiB, is freed anyway if the peer must have received
+        an acknowledgement. That causes no duplicates: the peer has discarded the acknowledged frames, so it cannot
+        replay the session from the start. If the peer returns, its session is rejected, and its senders get
+        ``PeerLost``.
         """
         inbound = self._closed_sessions.get(node_id)
         if inbound is None:

@@ -28,7 +28,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.registry.registry import Registry
 
-# All reply types are registered at startup, because a reply to this node's previous process may arrive at any time.
+# These types get a receiver at startup, and not at the first call. After a restart, a reply to a call of the previous
+# process may arrive before this process has made any call.
 REPLY_TYPES: Final = (
     ActivityReport,
     AuditReport,

@@ -54,12 +54,14 @@ logger = logging.getLogger("zmesh.handlers")
 CANCEL: Final = Kind.CANCEL
 CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
-DEFAULT_LIMIT: Final = 10_000  # This counts messages. Most mailboxes reach their limit in bytes first.
-# At most this many handlers suspend in one tick of the loop, so that handlers with short waits end before more start. A
-# thousand at once would outlive the garbage collector's young generations, which doubles their cost.
+# By default, a mailbox holds this many messages. Most mailboxes reach their limit in bytes first.
+DEFAULT_LIMIT: Final = 10_000
+# When this many handlers of a batch have suspended, the rest start in the next tick of the event loop, so that short
+# handlers can finish first. With a thousand alive at once, garbage collection doubles the cost of each handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-# Wait this long for an unknown sender's registry record. Heartbeats bring it within 1 s, or 3 s in a large mesh.
+# A new policy can be applied to a sender only once the registry lists that sender, so the check is retried for this
+# long. The registry learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
@@ -92,7 +94,8 @@ class Mailbox:
         takes_views: bool = False,
     ) -> None:
         self.agent_id = agent_id
-        self.takes_views = takes_views  # Large payloads then arrive as memoryviews.
+        # If true, the agent receives large payloads as memoryviews, which saves a copy.
+        self.takes_views = takes_views
         self._handler = handler
         self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
@@ -107,9 +110,12 @@ class Mailbox:
         self.delivered = 0
         self._suspended = 0
         self._in_flight = limits.in_flight
-        # A mailbox that drops messages applies no backpressure, so its published and local messages are ``UNMETERED``.
+        # If true, a full mailbox drops messages instead of making senders wait. Published and local messages to such a
+        # mailbox therefore use no credit: they are ``UNMETERED``.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # These two counters cover the messages of suspended handlers, unless ``_in_flight`` counts those messages.
+        # The messages of suspended handlers normally count towards the node's ``_in_flight`` buffer. These count the
+        # bytes of two exceptions: messages that hold link credit because the buffer is full, and messages that use no
+        # credit.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -211,7 +217,8 @@ class Mailbox:
             max_starts -= 1
             if (self._is_saturated or (not max_starts and self._pause())) and not self.closed:
                 self._starting_batch = None
-                batch.messages = messages  # The backlog checks for expiry itself.
+                # Remove the ``in_time`` filter that may have been added above: the backlog checks for expiry itself.
+                batch.messages = messages
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
                     self._report_handled(batch, count)
@@ -229,10 +236,11 @@ class Mailbox:
         mailboxes: Mailboxes,
         admitted: Container[object],
     ) -> None:
-        """Handle messages to different agents. This inlines ``deliver`` and ``_run``, to save two calls per message.
+        """Call the handlers of messages to different agents. This is ``deliver`` and ``_run``, inlined for speed.
 
-        The coroutine returns early at a message that needs ``deliver``, and after a handler that has changed its task
-        or context. If the coroutine suspends, the caller must call ``hold_interleaved``.
+        The coroutine returns early if a message cannot be handled at once, and the caller must pass that message to
+        ``deliver``. It also returns if a handler has cancelled the task or set a context variable, which must not
+        affect the next agent. If the coroutine suspends, the caller must call ``hold_interleaved``.
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
@@ -277,12 +285,15 @@ class Mailbox:
                 return  # The next agent must not inherit a cancellation or a context variable.
 
     def hold_interleaved(self, work: InterleavedHandlers) -> int:
-        """Account for the handler at which ``run_interleaved`` suspended. Returns the same as ``_hold``."""
+        """Record that a handler has suspended in ``run_interleaved``. Returns 1 if its message keeps credit, else 0."""
         self._starting_batch = None
         return self._hold(work.batch, work)
 
     def _pause(self) -> bool:
-        """Postpone the rest of a batch to the loop's next tick. Returns False instead if queueing could drop it."""
+        """Schedule the rest of a batch for the event loop's next tick. Returns whether the caller should stop.
+
+        A mailbox that drops messages on overflow never pauses, because the postponed messages could overflow it.
+        """
         if self.drops:
             return False
         self._paused_at = self.clock()
@@ -297,8 +308,9 @@ class Mailbox:
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
         """Account for a handler that has just suspended. Returns 1 if its message keeps its credit, else 0.
 
-        All agents of this node share a link's credit, so the credit is returned early while ``BufferedBytes`` has room.
-        After that, an agent may hold a part of the remaining credit, and must finish messages before starting more.
+        All agents of this node share a link's credit, so a slow handler that kept credit would block the others. The
+        message therefore counts towards the ``_in_flight`` buffer instead. If that buffer is full, the message keeps
+        its credit, and the agent stops starting handlers once it holds its share of the link's credit.
         """
         handlers = self._handlers
         if work.message._stream_state is None:
@@ -421,7 +433,8 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            in_time_until = -inf  # Every stream request must pass ``admit``.
+            # Make the deadline shortcut below fail, so that ``admit`` checks whether each stream can be resumed.
+            in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         try:
             for request in batch.messages:
@@ -447,16 +460,21 @@ class Mailbox:
                     self._finished(batch, work)
                     return
         finally:
-            # A handler that has suspended keeps its context to itself, so that context needs no reset.
+            # Reset the deadline only if no handler has suspended, because the context is then reused for other
+            # handlers. A suspended handler has its own task, whose context ends with it.
             if token is not None and work.task is None:
                 DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
-            self.failures.answered_late()  # The handler never suspended, so it could not be cancelled.
+            # The last handler overran its deadline. It never suspended, so it could not be cancelled in time.
+            self.failures.answered_late()
 
     async def _complete(
         self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
-        """Await what a plain function has returned, and send the items of a stream, or return them joined."""
+        """Finish a handler's result that is not plain bytes: await an awaitable, and consume a generator.
+
+        A generator's items are sent one by one for a stream request, and are otherwise returned as one joined answer.
+        """
         token = DEADLINE.set(batch.deadline)
         try:
             if not self._always_awaitable and inspect.isawaitable(result):
@@ -470,7 +488,8 @@ class Mailbox:
 
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        # If the last tick of the loop was long, spend as much time on starting handlers, so that they are not starved.
+        # Start handlers for about as long as other work has taken since ``_pause``. With a fixed number per tick, a
+        # busy event loop would starve this mailbox.
         max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
         self._is_start_scheduled = False
         self._paused_at = None
@@ -487,7 +506,8 @@ class Mailbox:
             else:
                 in_flight = self._start(batch, max_starts)
             self.backlog.return_credit(batch, before - in_flight)
-            # Do this last: unstarted messages are queued again by now, so a full mailbox does not release its senders.
+            # Subtract the batch from the backlog's size only after ``_start`` has requeued its unstarted messages.
+            # Otherwise, a full mailbox would briefly seem to have room, and would tell its senders to continue.
             self.backlog.stop_counting(batch, before)
 
     def sweep(self, now: float) -> float:
@@ -523,7 +543,8 @@ class Mailbox:
             self._reporter.cancelled(batch, message, work)
         else:
             self._reporter.failed(batch, message, error)
-        self._starter.call_soon(release_locals, error)  # By then, the task that keeps the error has ended.
+        # Free the local variables in the traceback, but only in the next tick, when the handler's task has ended.
+        self._starter.call_soon(release_locals, error)
         if work.task is not None:
             self._finished(batch, work)
             raise error
@@ -533,14 +554,14 @@ class Mailbox:
     # -- requests without a task ---------------------------------------------------------------------------------------
 
     def defer_requests(self, handler: DeferringHandler) -> None:
-        """Pass requests to ``handler``, which must answer as the agent's handler does, but needs no task to wait.
+        """Set a faster handler for requests, which returns bytes or a ``DeferredReply``, and so needs no asyncio task.
 
-        Other messages, streams, and requests in a trace still go to the agent's handler.
+        It must give the same answers as the agent's handler, which still gets messages, streams and traced requests.
         """
         self._deferring_handler = handler
 
     def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
-        """Start a batch of requests without tasks. They create little garbage, so ``STARTS_PER_TICK`` is ignored."""
+        """Like ``_start``, for the handler set by ``defer_requests``. No tasks are created, so it never pauses."""
         in_flight = 0
         count = batch.left
         context = self._starter.new_context()
@@ -609,7 +630,7 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark queued or read requests as cancelled. Queued requests are dropped when they leave the backlog."""
+        """Mark requests as cancelled that are still queued, or that the agent has read by iteration."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -635,9 +656,10 @@ class Mailbox:
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def make_multiplexed(self) -> None:
-        """Remove the concurrency limit, for an agent that represents many, such as keyed agents.
+        """Remove the concurrency limit, for a mailbox that serves many logical agents, such as keyed agents.
 
-        Only bytes then limit the suspended handlers. Local messages return their credit early, as remote messages do.
+        Suspended handlers are then limited only by the total size of their messages. Messages from this node also
+        return their credit when their handler suspends, so that one slow key does not block local senders.
         """
         self._concurrency = sys.maxsize
         self._is_multiplexed = True
@@ -677,7 +699,9 @@ class RunningHandlers:
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()
         self.last_started: Mailbox | None = None
-        # Lookups are rare, so suspended handlers are indexed lazily. Dictionaries keep simulations deterministic.
+        # Newly suspended handlers are added to ``_by_message`` only when a lookup needs them, which is rare. These
+        # dictionaries serve as ordered sets, because the iteration order of a set would make simulations
+        # irreproducible.
         self.unindexed: dict[RunningHandler, None] = {}
         self._running: dict[RunningHandler, None] = {}
         # A published message can have several handlers, of which this index has only the last.
@@ -874,8 +898,10 @@ class RunningHandlers:
 class InterleavedHandlers(RunningHandler, kw_only=True):
     """The state of ``Mailbox.run_interleaved``. ``message`` is the message that was taken last."""
 
-    batch: Batch  # The batch is empty, and only describes origin and credit.
-    mailbox: Mailbox | None = None  # None means that ``message`` still needs ``Mailbox.deliver``.
+    # This batch has no messages. It only supplies the origin and the credit that all the messages share.
+    batch: Batch
+    # This is the mailbox that handles ``message``, or None if the caller must still pass it to ``Mailbox.deliver``.
+    mailbox: Mailbox | None = None
 
 
 class Mailboxes(dict[int, Mailbox]):
@@ -967,9 +993,10 @@ class Mailboxes(dict[int, Mailbox]):
         self._apply_policy(now)
 
     def _apply_policy(self, now: float) -> float:
-        """Apply a new policy, and apply it again to senders whose records are missing, for ``UNKNOWN_S``.
+        """Drop the queued messages and end the streams that the policy forbids. Returns the time of the next check.
 
-        A sender that is still unknown then loses its streams. Its messages stay, since its agent may just have ended.
+        A sender that the registry does not list cannot be checked, so it is retried for ``UNKNOWN_S``. After that, its
+        streams are ended. Its queued messages are kept, because it may be an authorized agent that has since closed.
         """
         if now < self._recheck_at:
             return self._recheck_at

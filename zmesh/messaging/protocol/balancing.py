@@ -107,7 +107,8 @@ class Breaker:
         if has_failed is None:
             return False
         if has_failed:
-            # A probe is sent early only if there is no other agent. Its failure does not extend the cool-down.
+            # Extend the cool-down only if it had already passed. A probe can come earlier when no other agent is
+            # available, and such probes would quickly drive the cool-down to its maximum.
             if now >= self._retry_at:
                 self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
             return False
@@ -345,8 +346,8 @@ class AckTimer:
 MAX_ATTEMPTS: Final = 16
 # Only the first attempt and one hedge run at once. More hedges would multiply the load just when it is high.
 MAX_AT_ONCE: Final = 2
-# At most this many attempts run at once while their nodes are late with acknowledgements. Otherwise, a request whose
-# handler blocks the event loop would spread to every node in turn.
+# If a node is late with its acknowledgement, another agent is asked, up to this many at once. A handler that blocks the
+# event loop makes its own node late, so without a limit, one such request would block every node in turn.
 MAX_WHILE_LATE: Final = 4
 
 
@@ -429,7 +430,8 @@ class RequestPlan:
     def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
         """Record that there is no agent left to ask for this attempt."""
         del self._open[attempt]
-        self._asked -= 1  # ``all_late`` may try again, in case a new agent has appeared.
+        # Nothing was sent, so do not count this attempt towards ``MAX_ATTEMPTS``. A new agent may still appear.
+        self._asked -= 1
         self._is_exhausted = True
         self._hedge_at = None
         return () if self._open else self._finish()
@@ -447,7 +449,7 @@ class RequestPlan:
         return [AskAgent(attempt)]
 
     def _finish(self) -> Sequence[PlanEffect]:
-        """Finish with the most informative outcome, or with attempt 0 if there was no agent at all."""
+        """Finish with the attempt whose outcome ranks highest in ``AttemptOutcome``, or 0 if no agent was asked."""
         self._hedge_at = None
         ended = self._ended
         return [FinishRequest(max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0))]

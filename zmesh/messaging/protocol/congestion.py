@@ -16,16 +16,17 @@ from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
-# The bounds of the target queueing delay. A queue keeps the path busy while either process is interrupted, but also
-# delays urgent messages. A long path gets a queue of two round trips, so that its window stays ahead of TCP's, which
-# doubles in each round trip.
+# The window allows a queueing delay of two round trips, clamped to these bounds. Some queue keeps the path busy while
+# either process is preempted, but a long queue delays urgent messages. Two round trips let this window grow faster than
+# TCP's, so that it does not hold back TCP's slow start.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
 MIN_WINDOW_BYTES: Final = 16 * KIB
 # A path whose estimated window is at least this large never counts as slow, even if it has a queueing delay.
 FAST_WINDOW_BYTES: Final = 256 * KIB
-# The window's growth factor per round trip is limited, because a traffic shaper lets a first burst pass at full speed.
+# The window grows by at most this factor per round trip. A traffic shaper lets a first burst pass at full speed, so an
+# early measurement can far overestimate the bandwidth.
 MAX_GROWTH: Final = 9
 CHUNKS_PER_WINDOW: Final = 8  # Several chunks keep acknowledgements arriving while the window is full.
 MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
@@ -41,7 +42,8 @@ MEMORY_S: Final = 2.0
 # If a queueing delay lasts this long, the window shrinks to drain the queue, so that the base delay can be measured
 # again. That costs one round trip.
 BASE_S: Final = 20.0
-# A peer is stalled after this long without an acknowledgement. Even 64 kbit/s deliver the first chunk in this time.
+# A peer counts as stalled after this long without an acknowledgement. A slow path is not mistaken for a stall, because
+# even 64 kbit/s deliver the first chunk in this time.
 STALL_S: Final = 1.0
 QUEUED_STALL_S: Final = 3.0  # The limit is higher on a path with a recent queue, which delays acknowledgements.
 
@@ -121,7 +123,8 @@ class CongestionWindow:
         self._draining_since = inf
         # This is the one-way delay without a queue, plus the offset between the two clocks.
         self._one_way_base_s = inf
-        # This is the fewest bytes in flight at any measurement. Both base delays include their transmission time.
+        # This is the fewest bytes that were in flight at any measurement. The minimum delays above already include the
+        # time to transmit that many bytes, so the bandwidth estimate leaves them out.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
@@ -206,14 +209,17 @@ class CongestionWindow:
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
-        queued_s = min(queued_s, round_trip_s)  # A larger value means that the peer's clock has jumped.
+        # The queueing delay cannot exceed the round trip. It only seems to if the peer's clock has jumped.
+        queued_s = min(queued_s, round_trip_s)
         if estimate >= FAST_WINDOW_BYTES:
             self._queued_since = None
         elif self._queued_since is None and queued_s > target_s / 2:
             self._queued_since = now
         if min(queued_s, round_trip_s - self._base_s) > OVERLOAD_FACTOR * target_s:
-            self._recent_bytes = self._earlier_bytes = 0  # The estimates were too high, or the path has slowed down.
-        # A persistent delay is either a queue or a longer path. Only draining the queue shows which.
+            # The queue is far too long, so the remembered window estimates are too high for this path. Discard them.
+            self._recent_bytes = self._earlier_bytes = 0
+        # A persistent delay means either a queue or a change to a longer network path. To find out which, shrink the
+        # window until any queue has drained, and then measure the minimum delay again.
         if queued_s <= target_s / 2:
             self._base_at = now
         elif now - self._base_at > (MEMORY_S if queued_s > 2 * target_s else BASE_S):
@@ -226,7 +232,8 @@ class CongestionWindow:
             self._recent_bytes = 0
             self._period_ends_at = now + MEMORY_S
         self._recent_bytes = max(self._recent_bytes, estimate)
-        # Without a queue, a small estimate only means that the program sends little.
+        # Shrink below the initial window only if a queue was seen. Otherwise, a small estimate means that the program
+        # sends little, and not that the path is slow.
         least = INITIAL_WINDOW_BYTES if self._queued_since is None else MIN_WINDOW_BYTES
         window_bytes = max(self._recent_bytes, self._earlier_bytes, least)
         if self._draining_since < inf:

@@ -127,12 +127,13 @@ class ReceivedSpan(NamedTuple):
         return 1 + self.last - self.first
 
 
-# This special attempt count marks a message that is finished, while an earlier message in its journal row is not.
+# A journal row stores several messages. If one finishes before an earlier message of its row, it cannot be deleted yet,
+# so this value is stored as its attempt count to mark it as finished.
 ENDED: Final = -1
 
 
 def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
-    """Split a range of messages so that each attempted message is separate. ``attempts`` maps numbers to counts."""
+    """Split a span so that each message in ``attempts`` (number -> attempt count) becomes a span of its own."""
     parts = []
     first = span.first
     for number in range(span.first, span.last + 1):
@@ -147,7 +148,7 @@ def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[R
 
 
 def parts_in(first: int, last: int, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int, bool]]:
-    """Split the numbers from ``first`` to ``last`` at the ranges' borders. True marks a part that is inside a range."""
+    """Split the numbers ``first`` to ``last`` into parts inside and outside ``ranges``: (first, last, is_inside)."""
     for begin, end in ranges:
         if end < first or begin > last:
             continue
@@ -174,15 +175,15 @@ class Gap(Struct, frozen=True):
 
 
 class DeliverSpan(Struct, frozen=True):
-    """Give these messages to their agent's handler, each as soon as the handler has returned from the previous one.
+    """An effect: pass these messages to their agent's handler, one after the other.
 
-    If the handler suspends instead, call ``handled``, and give the handler no more messages of this span. Attempts are
-    counted in the journal.
+    If the handler suspends, the driver must pass it no more messages of this span, and report its progress with
+    ``DurableReceiver.handled``.
 
-    With ``must_count_first`` the count must be committed before the handler starts, so that a message that kills its
-    process becomes a dead letter in the end. Messages that were never delivered need not wait for that, as long as
-    fewer than ``COUNTED_AT_START`` messages of a sequence have ended without their deletion being committed: after a
-    restart, the next process counts the attempts for that many messages before it delivers them.
+    With ``must_count_first``, the attempt must be committed to the journal before the handler starts. Otherwise, a
+    message that crashes its process would be retried forever. First attempts usually skip this commit. That is safe
+    while delivery stays less than ``COUNTED_AT_START`` messages ahead of the committed deletions, because a restarted
+    node sets ``must_count_first`` for that many messages of each sequence.
     """
 
     span: ReceivedSpan
@@ -211,7 +212,8 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
-RECORD_BYTES: Final = 64  # This overhead is counted for each message, so a batch has at most 1024 messages.
+# Each message counts as its payload plus this overhead, which limits a batch to 1024 messages.
+RECORD_BYTES: Final = 64
 SPAN_BYTES: Final = 16 * 1024  # Messages share a row up to this size. A larger message gets its own row.
 BATCH_BYTES: Final = 64 * 1024
 # At most this many bytes may be unacknowledged per node, unless a single message is larger.
@@ -250,7 +252,7 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The sender's queue for one agent and priority. ``out`` is sent but unacknowledged, and ``waiting`` follows it."""
+    """The sender's queue for one agent and priority: ``waiting`` has the unsent spans, ``out`` the unacked spans."""
 
     __slots__ = (
         "gone",
@@ -277,10 +279,12 @@ class OutboundSequence:
         self.gone = 0
         # This is the highest message number so far.
         self.newest = 0
-        self.is_paused = False  # While messages are renumbered, nothing is sent, and acks are ignored.
+        # A paused sequence sends nothing and ignores acknowledgements, so that its messages can be renumbered.
+        self.is_paused = False
         # This is the highest number ever sent, and so the highest that a node may acknowledge.
         self.max_sent = 0
-        # The messages were last sent to ``node``, and will next be sent to ``next_node``. These differ after a move.
+        # Messages were last sent to ``node``, and will next be sent to ``next_node``. The two differ after the
+        # receiving agent has moved to another node.
         self.node: ReceivingNode | None = None
         self.next_node: ReceivingNode | None = None
 
@@ -353,7 +357,8 @@ class ReceivingNode:
                     continue
                 cost = sequence.waiting[0].cost
                 if cost > left:
-                    # The rest is for the next batch. A span that is larger than a batch gets a batch of its own.
+                    # The span does not fit, so it waits for the next batch. But if this batch is still empty and the
+                    # window allows it, send the span alone: an oversized span would otherwise never be sent.
                     if spans or (self.out_bytes and self.out_bytes + cost > WINDOW_BYTES):
                         return
                     left = cost
@@ -410,7 +415,12 @@ class DurableSender:
     """
 
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
-        """Create a sender. ``last_assigned(agent, priority)`` returns the last acked but still stored number, or 0."""
+        """Create a sender.
+
+        A message that may be reassigned to another agent stays in the journal after its acknowledgement, as *assigned*
+        to its agent. ``last_assigned(agent, priority)`` returns the number of the last such message, or 0. The next
+        message names that number as its predecessor, so a receiver that has lost the assigned messages reports a gap.
+        """
         self._last_assigned = last_assigned
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
         self.stray_answers = 0
@@ -533,7 +543,7 @@ class DurableSender:
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
 
     def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Send spans of one sequence again, before all others: their node has acknowledged them, and then lost them."""
+        """Requeue spans at the front of their sequence, because the receiver has lost them after acknowledging them."""
         sequence = self._sequence(spans[0][0].to_agent, spans[0][0].priority)
         expired = self._take_back(sequence, now)
         for span, size, expires_at in reversed(spans):
@@ -564,7 +574,7 @@ class DurableSender:
         return sequence.max_sent
 
     def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
-        """Drop a span that is damaged, or was given to another agent. No ``ForgetMessages`` follows."""
+        """Stop sending a span that is damaged or reassigned. No effect asks for its deletion from the journal."""
         sequence = self.sequences[span.to_agent, span.priority]
         for queue in (sequence.out, sequence.waiting):
             entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
@@ -683,7 +693,8 @@ class DurableSender:
         nodes: dict[ReceivingNode, None] = {}
         for sequence in sequences:
             if sequence.node is not None:
-                nodes[sequence.node] = None  # The node's window may have room again.
+                # An acknowledgement may have freed window space at this node, so check it for more batches below.
+                nodes[sequence.node] = None
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
             if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
                 sequence.next_node = None
@@ -784,7 +795,8 @@ class InboundSequence:
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
         # This is the first message number of the latest span that was rejected because of the current gap.
         self.gap_at = 0
-        # This was the value of ``last`` when a commit failed.
+        # This is the value of ``last`` at the latest failed commit. If ``last`` has not advanced ``UNDO_WAIT_S`` later,
+        # the messages are still missing, and the sender is asked to resend them.
         self.undone_at = -1
         self.waiting: deque[PendingSpan] = deque()
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
@@ -867,8 +879,8 @@ UNDO_WAIT_S: Final = 1.0
 # A message that may have crashed a process (a poison candidate) has its last attempt in isolation. That attempt may
 # take hours, so it blocks the first attempts of other candidates only for this long.
 ISOLATION_S: Final = 5.0
-# After a restart, the attempts of each sequence's first messages are committed before delivery, in case one of them
-# caused the crash. This count exceeds what the previous process can have delivered without recording it.
+# First delivery attempts are not committed in advance, so a restarted node does not know which message may have crashed
+# it. So for this many messages at the front of each sequence, it commits the attempt before the handler starts.
 COUNTED_AT_START: Final = 4096
 
 
@@ -902,9 +914,11 @@ class DurableReceiver:
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
-        # These sequences are handling a message that may have crashed a process. True marks a last attempt.
+        # These sequences are delivering a message that may have crashed a process before. The value says whether this
+        # is the message's last allowed attempt.
         self._candidates: dict[InboundSequence, bool] = {}
-        # These sequences wait for those attempts to finish, so that a crash can be blamed on one message.
+        # The next message of these sequences is also suspected of a crash. It waits for ``_candidates`` to finish, so
+        # that another crash can be blamed on a single message.
         self._blocked: dict[InboundSequence, None] = {}
         self._isolated_until = 0.0
 
@@ -927,7 +941,8 @@ class DurableReceiver:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # Do not dead-letter a reassignable message before its sender is asked: another node may have done so.
+            # A message that has used all its attempts becomes a dead letter. A reassignable message is kept until its
+            # sender has been asked: it may have moved to another node, and would become a dead letter on both.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
                 continue
@@ -969,7 +984,9 @@ class DurableReceiver:
         if first > checked and after > checked:
             self.gaps += 1
             if state is not None:
-                if first <= state.gap_at:  # The sender has started over, so it has missed the gap report.
+                # If the numbers go backwards, the sender is resending, but still skips the missing messages. It has
+                # evidently not received the gap report, so allow another report.
+                if first <= state.gap_at:
                     state.is_gap_reported = False
                 state.gap_at = first
             return None
@@ -1124,16 +1141,18 @@ class DurableReceiver:
         left: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> tuple[ReceiverEffect, ...]:
-        """Of the messages up to ``last``, keep only those in the ranges ``left``: other agents handle the rest.
+        """Delete the messages that the sender has reassigned to other agents, and resume the sequence.
 
-        Spans for which ``is_covered`` is false stay. A message that a handler has already begun is finished here.
+        These are the messages up to ``last`` that are outside the ranges ``left``. A span is kept if ``is_covered``
+        returns False, which means that the sender does not know the span. A running handler is not interrupted.
         """
         state = self.sequences.get(sequence)
         if state is None:
             return ()
         effects = self._cut(state, last, left, is_covered)
         if state.out is not None:
-            # A handler is running, so filter the rest of its messages when it has finished.
+            # The span that is being handled cannot be changed now. Save the arguments, so that ``_cut_rest`` can delete
+            # its reassigned messages when the handler finishes.
             state.cut = last, left, is_covered
         state.suspended_until = None
         self.wake(state)
@@ -1169,7 +1188,10 @@ class DurableReceiver:
         return head.span.last if state.retry_at is not None and state.retry_at >= now + for_s else None
 
     def shorten(self, span: ReceivedSpan, last: int) -> None:
-        """Requeue the messages after ``last`` of a span that a handler has. Suspend the span's sequence first."""
+        """Cut off a span that is being delivered after message ``last``, and requeue the remaining messages.
+
+        Call ``suspend`` first, or the requeued messages would be delivered again.
+        """
         sequence, pending = self._delivered(span)
         if last < pending.span.first:
             pending.attempts -= 1
@@ -1323,7 +1345,8 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # Only this attempt must be committed in advance. The span's remaining messages need not wait for that.
+            # The wait for a committed attempt count applies to this delivery only. If the rest of the span is requeued,
+            # it can be delivered without that wait.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
@@ -1333,7 +1356,8 @@ class DurableReceiver:
         Such a message has its last attempt in isolation, so that another crash can be attributed to it.
         """
         is_last = 0 < pending.attempts == self._attempts - 1
-        # A last attempt starts only when no other candidate runs, so it is always the first entry.
+        # Check whether a running candidate is on its last attempt. Such an attempt starts only while ``_candidates`` is
+        # empty, so checking the first entry is enough.
         has_last = next(iter(self._candidates.values()), False)
         if (is_last and self._candidates) or (has_last and (pending.attempts or now < self._isolated_until)):
             self._blocked[sequence] = None

@@ -51,8 +51,8 @@ _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
 # An agent id needs no upper bound here, because MessagePack limits integers to 64 bits.
 _AgentId = Annotated[int, Meta(ge=0)]
-# This offset is added to the type of an end-to-end encrypted message. Only nodes that announce ``has_policies`` know
-# it.
+# This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Older nodes, which do not announce
+# ``has_policies``, do not understand such types.
 SEALED: Final = 6
 _MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 _Priority = Annotated[int, Meta(ge=0, le=3)]
@@ -153,7 +153,7 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     ids: list[str] | None = None
     timestamps: list[_Timestamp] | None = None
     part: tuple[_Number, _Number] | None = None
-    # This is only a class-level default. ``EncodedRecordGroup`` makes it a serialized field.
+    # Without an annotation, this is not a serialized field. Only the subclass ``EncodedRecordGroup`` sends it.
     encoding = Encoding.BYTES
 
 
@@ -256,7 +256,7 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     from_agent: _AgentId
     payloads: list[bytes]
     keys: list[str] | None = None
-    # This is only a class-level default. ``EncodedTopicRecordGroup`` makes it a serialized field.
+    # Without an annotation, this is not a serialized field. Only the subclass ``EncodedTopicRecordGroup`` sends it.
     encoding = Encoding.BYTES
 
 
@@ -273,8 +273,8 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """
 
     priority: _Priority = 1
-    # HIGH and CRITICAL frames can overtake others. To keep them in order, this is the first message number of the
-    # topic's previous frame with at least the same priority.
+    # HIGH and CRITICAL frames may overtake frames of a lower priority only. So each names the frame that must be
+    # delivered before it: this is the first message number of the previous frame with at least the same priority.
     after: _Number = 0
 
 
@@ -369,8 +369,8 @@ def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
 def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
     """Split an INTERLEAVED record group into MESSAGE record groups, beginning at record index ``start``.
 
-    Each group is yielded with the index of its first record. ``correlations`` holds the records' *addresses*,
-    concatenated. The last address applies to all remaining records.
+    Each group is yielded with the index of its first record. ``correlations`` is a flat list of ``to_agent``,
+    ``from_agent`` and ``message_type`` for each record. If the list ends early, its last triple applies to the rest.
     """
     addresses = record_group.correlations or []
     payloads = record_group.payloads
@@ -389,7 +389,7 @@ def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tup
 
 
 def aged(data: bytes | memoryview, age_ms: int) -> bytes:
-    """Add the age to an encoded frame, without encoding the records again."""
+    """Set ``age_ms`` in an encoded frame, without encoding its records again."""
     elements = _elements_decoder.decode(data)
     return encode([*elements[:_AGE], min(age_ms, MAX_NUMBER), *elements[_AGE + 1 :]])
 
@@ -499,7 +499,7 @@ def _check_part(record_group: RecordGroup, record_groups: int) -> None:
     if record_group.payloads or offset >= total:
         raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
     if record_groups > 1:
-        # Each record group would get the attachment, so that a small frame could fill the memory.
+        # Each record group would get its own copy of the attachment, so one frame could exhaust the memory.
         raise ProtocolViolation(
             "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
         )
@@ -642,7 +642,7 @@ class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
 
     ticket: _Number
-    # Earlier versions ignore the following fields, and the fields after ``refusals`` in the next two messages.
+    # Older nodes ignore the following fields, and those after ``refusals`` in ``PolicyReport`` and ``RefusalsLeft``.
     wants_history: bool = False
     # If this is not 0, the answer should include the policy with this number.
     wanted: _Number = 0
@@ -667,7 +667,7 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Hands over a departing node's counts of the actions that policy ``number`` has denied to its machine."""
+    """Passes a departing node's counts of actions denied by policy ``number`` to another node, which keeps them."""
 
     number: _Number
     refusals: _OwnRefusals
@@ -871,7 +871,7 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Notifies another issuer that the sender has issued something, so that it requests the inventory."""
+    """Tells another certificate issuer that the sender's inventory has changed, so that it sends ``AskInventory``."""
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
@@ -942,7 +942,7 @@ class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
     ticket: _Number
-    # The epoch identifies the node's process, because revisions start again after a restart.
+    # The epoch identifies the node's process. If it changes, the node has restarted and numbers its revisions anew.
     epoch: _Number
     now_ms: _Timestamp
     records: list[MinuteRecord]
@@ -970,7 +970,8 @@ class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
     bytes_per_s: _Measurement
     idle_s: _Measurement
     slow_nodes: list[_NodeName]
-    has_clients: bool  # Attached clients have published. They share an agent, which is not in ``agents``.
+    # If true, clients attached to the node have published too. Their shared agent is not listed in ``agents``.
+    has_clients: bool
 
 
 class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -1192,7 +1193,8 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # The update applies only to messages from these sending processes, given as (producer id, last message number).
+    # The sender remembers these of its processes, as (producer id, last message number). The receiver keeps all other
+    # messages, because a sender whose disk was rolled back has forgotten them, and not reassigned them.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1213,8 +1215,8 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The sender states which messages the receiver must still handle.
     assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The messages up to ``last`` are duplicates from an earlier producer. Unlike ``acked``, this says nothing about
-    # where the sequence ends.
+    # The receiver already has the messages up to ``last``, which an earlier process of the sender has numbered. Unlike
+    # in ``acked``, ``last`` need not be the highest number that the receiver has stored.
     duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver has different messages under these numbers, so the sender must renumber its messages.
     conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
@@ -1222,9 +1224,10 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The sender wants to reassign messages. The receiver answers with ``gone``, ``attempts`` and ``released``.
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # These messages have ended at the receiver, or the receiver has passed them on.
+    # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
     gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver has started no message after ``last``, and starts none until it gets ``assignments``.
+    # The sender may reassign the messages after ``last``: the receiver has not started them, and waits for
+    # ``assignments`` before it does.
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 

@@ -241,7 +241,7 @@ class Requester:
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
-            # The route is copied, because ``send_large`` reduces its ttl.
+            # ``send_large`` subtracts its waiting time from the route's TTL, so give it a copy of the cached route.
             return await outbox.send_large(route.copy(), data, None, offset)
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
         return None
@@ -258,7 +258,7 @@ class Requester:
     ) -> AgentMessage:
         """Send a request to any agent with a capability. If that agent closes before starting on it, try another."""
         if not self.routes:
-            # Closing an agent clears its routes, so this check is needed only when there are none.
+            # Closing the requesting agent clears its routes, so an agent with cached routes is known to be open.
             self._check_open()
         router = self.router
         clock = self.requests.clock
