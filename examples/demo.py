@@ -160,11 +160,11 @@ async def meet(start: Start) -> tuple[Node, Node, Node]:
     say("beta", f"$ zmesh-node                    to join the mesh of alpha, type this code there: {shown['code']}")
     await alpha.expect(lambda event: event["event"] == "join_request", "to be asked")
     await alpha.type(shown["code"], answers="admit")
-    say("alpha", f"zmesh> {shown['code']}                  beta is let in")
+    say("alpha", f"zmesh> {shown['code']}                  beta is admitted")
     join = (await alpha.type("invite"))["join"]
     gamma = await start("gamma", "--join", join)
     await gamma.introduce()
-    say("gamma", f"$ zmesh-node --join {join[:10]}...   enrolled: the way for scripts and other networks")
+    say("gamma", f"$ zmesh-node --join {join[:10]}...   enrolled; this also works in scripts")
     await beta.sees("node_joined", alpha)
     beta.agent_id = beta.latest("banner")["agents"][0]["agent_id"]
     nodes = (alpha, beta, gamma)

@@ -150,12 +150,12 @@ def main() -> None:
         return run_trial(scenario, Careless)
 
     small = shrink(found, run)
-    print(f"made small in {small.trials} trials: {small.outcome.failure}")
+    print(f"shrunk in {small.trials} trials: {small.outcome.failure}")
     for fault in small.outcome.scenario.faults:
         print(f"  {fault.at:.2f} s: {fault.kind} of {', '.join(fault.hosts)} for {fault.for_s:.2f} s")
 
     if first_failure(Fencing) is not None:
-        raise SystemExit("the cure does not help")
+        raise SystemExit("the fix does not help")
     print(f"with fencing tokens, {SEEDS} seeds hold")
 
 
