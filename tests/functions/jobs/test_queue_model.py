@@ -288,7 +288,7 @@ class QueueModel:
 
 @pytest.mark.parametrize(
     ("per_key", "interval_s", "seed"),
-    [(1, 0, 0), (2, 1, 1), *slow((None, 0, 2), (None, 1, 3))],
+    [(1, 0, 0), (2, 1, 1), *slow((None, 0, 32), (None, 1, 3))],
     ids=["keys", "keys-and-rate", "no-limit", "rate"],
 )
 @partial(directed, longest_s=1000)

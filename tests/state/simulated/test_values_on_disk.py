@@ -10,7 +10,6 @@ from tests.state.test_strong_full_disk import three_voters
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh.state.strong.replica import RECLAIMED_BYTES, SPILL_BYTES
-from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 from zmesh.state.value_references import is_movable
 from zmesh.testing import Rule
 
@@ -138,15 +137,17 @@ async def test_a_slow_follower_needs_one_snapshot_while_the_leader_keeps_its_log
 
 @directed
 async def test_a_call_waits_while_its_node_opens_a_large_file(mesh, monkeypatch):
-    open_file = ReplicaLifecycle._open
+    delays_s = [20.0]
 
-    async def open_slowly(lifecycle):
-        await asyncio.sleep(20.0)
-        return await open_file(lifecycle)
+    async def in_slow_thread(work, *arguments):
+        if work.__name__ == "open":
+            await asyncio.sleep(delays_s.pop())
+        return work(*arguments)
 
     node = await mesh.node("a", voter=True)
     await put(node, "key", b"stored")
     await asyncio.sleep(2.0)
-    monkeypatch.setattr(ReplicaLifecycle, "_open", open_slowly)
+    monkeypatch.setattr("zmesh.state.strong.replica_lifecycle.in_thread", in_slow_thread)
     await node.start()
     assert await node.call(node.network.state.strong("key").get) == b"stored"
+    assert delays_s == []

@@ -300,7 +300,7 @@ class LocalMembers:
         return wanted
 
     # This method is not split up, because extra function calls would slow the delivery of every frame.
-    def deliver(  # noqa: C901
+    def deliver(  # noqa: C901  # Splitting this hot path would add calls.
         self,
         topic: bytes,
         origin: Origin,

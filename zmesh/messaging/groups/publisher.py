@@ -211,7 +211,7 @@ class Groups:
         until = self._runtime.clock() + timeout_s
         await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
         # Polling is acceptable here, because it happens only at shutdown.
-        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110
+        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # No event marks this.
             await asyncio.sleep(PAUSE_S)
 
     def close(self, error: NetworkError) -> None:

@@ -178,12 +178,19 @@ class ClaimRequest:
 
     async def _isolate_poison_candidate(self) -> None:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
+        # A job that need not wait keeps its slot, which a job with a lower priority would otherwise take.
+        # The callback runs only if ``acquire`` suspends, which it can do even while ``locked()`` is false.
+        on_wait = self._loop.call_soon(self._release_slot)
+        await self._isolation.acquire()
+        on_wait.cancel()
+        self._isolation_timer = self._loop.call_later(MAX_ISOLATION_S, self.release_isolation)
+        if not self.has_slot:
+            await self._context.slots.take()
+            self.has_slot = True
+
+    def _release_slot(self) -> None:
         self.has_slot = False
         self._context.slots.leave()
-        await self._isolation.acquire()
-        self._isolation_timer = self._loop.call_later(MAX_ISOLATION_S, self.release_isolation)
-        await self._context.slots.take()
-        self.has_slot = True
 
     def release_isolation(self) -> None:
         """Let the next poison candidate run."""

@@ -207,7 +207,7 @@ def _asyncio_frames() -> list[FrameType] | None:
             frames.append(frame)
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This is zmesh's wrapper of a job's task, reached for code like ``create_task(asyncio.sleep(1))``.
+            # This is zmesh's wrapper of a job's task, reached if the task only runs ``asyncio.sleep(1)``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
