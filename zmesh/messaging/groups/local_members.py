@@ -299,7 +299,6 @@ class LocalMembers:
             wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
         return wanted
 
-    # This method is not split up, because extra function calls would slow the delivery of every frame.
     def deliver(  # noqa: C901  # Splitting this hot path would add calls.
         self,
         topic: bytes,

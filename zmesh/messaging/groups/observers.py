@@ -176,7 +176,6 @@ class Observer:
 
     async def _wait_until_known(self, origin: Origin, record_groups: Sequence[TopicRecordGroup]) -> None:
         """Wait for the records of new agents, without which the policy cannot decide about their messages."""
-        # This polls, because no event signals the arrival of a record.
         while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110  # No event marks this.
             await asyncio.sleep(NEWCOMER_POLL_S)
 
