@@ -131,6 +131,34 @@ async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> Non
     await _served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": transact}, use, lambda: now, 0.0)
 
 
+@in_loop
+async def test_a_watch_of_a_slow_etcd_gets_more_time_for_half_a_minute_after_a_timeout() -> None:
+    now = 0.0
+
+    async def authenticate(_request):
+        return web.json_response({"token": "x"})
+
+    async def watch(_request):
+        await asyncio.sleep(1.5)
+        return web.Response(text="{}\n")
+
+    async def first_line(client):
+        async with aclosing(client.stream(client.endpoint, "/v3/watch", etcd.RangeRequest(b"key"))) as lines:
+            return await anext(lines)
+
+    async def use(store):
+        nonlocal now
+        with pytest.raises(MemberUnavailable):
+            await first_line(store.gateway)
+        now = 29.0
+        assert await first_line(store.gateway) == b"{}"
+        now = 31.0
+        with pytest.raises(MemberUnavailable):
+            await first_line(store.gateway)
+
+    await _served({"/v3/auth/authenticate": authenticate, "/v3/watch": watch}, use, lambda: now, 0.0)
+
+
 @pytest.mark.parametrize("path", ["/v3/kv/txn", "/v3/watch"])
 @in_loop
 async def test_a_burst_opens_few_connections_at_once_and_does_not_delay_leases(path: str) -> None:

@@ -37,7 +37,7 @@ _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str 
 class CallOptions(TypedDict, total=False):
     """The keyword arguments of ``AgentNetwork.remote``. They apply to every call or job of the returned proxy.
 
-    ``priority`` is for both, the last three are for jobs, and the others are for calls.
+    ``delay_s``, ``start_at`` and ``time_limit_s`` are for jobs, ``priority`` is for both, and the others are for calls.
     """
 
     to: int | Capability | None

@@ -282,7 +282,7 @@ class Context(ContextParameter):
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         """Sleep durably: the wake-up time is recorded, so a replay sleeps only for the time that remains.
 
-        The job does not use a concurrency slot while it sleeps. Raises ``UsageError``.
+        The job does not use a concurrency slot while it sleeps. Raises ``UsageError`` if ``seconds`` is not a number.
         """
         self._check_loop("sleep")
         if not is_number(seconds) or seconds > MAX_SLEEP_S:

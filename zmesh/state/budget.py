@@ -34,7 +34,10 @@ UNMEASURED_DIVISOR: Final = 32  # a node admits at most this fraction of the bud
 ETCD_FLUSH_S: Final = 0.15  # etcd's size includes a write only after its next flush, which is due every 0.1 s
 SMALL_VALUE_BYTES: Final = KIB  # up to which an existing value, such as a counter, may grow in a full store
 SMALL_STORE_BYTES: Final = 16 * MIB  # is not worth a warning about ``durable_limit_bytes``
-RAFT_REMEDY: Final = "finish or cancel jobs, delete strong keys or actors, or raise store_limit_bytes on all nodes"
+RAFT_REMEDY: Final = (
+    "finish or cancel jobs (their data stays for at least five minutes), delete strong keys or actors, or raise "
+    "store_limit_bytes on all nodes"
+)
 ETCD_REMEDY: Final = (
     "run etcdctl compact, etcdctl defrag and etcdctl alarm disarm, or raise etcd's --quota-backend-bytes, and "
     "store_limit_bytes if it is set"

@@ -168,6 +168,6 @@ async def test_a_lost_lease_names_the_kind_of_work_that_it_held(mesh):
     mesh.pause("hub")
     await mesh.until(lambda: len(guest.incidents("lease_lost")) == 3, 3.0)
     why = "its lease could not be renewed in time: the Raft store did not respond in time"
-    held = ["its keys of the actor 'echo'", "the leadership of 'group'", "the singleton 'work'"]
+    held = ["the keys of the actor 'echo'", "the leadership of 'group'", "the singleton 'work'"]
     for reason, name in zip(sorted(guest.incidents("lease_lost")), held, strict=True):
         assert reason.startswith(f"this node has lost {name}, because {why}")

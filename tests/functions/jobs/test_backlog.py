@@ -63,3 +63,10 @@ def test_half_full_begins_at_exactly_half(unfinished, is_half_full):
     backlog = JobBacklog("report", KEYS, 20 * KIB)
     backlog.update(counters((10, unfinished, 0)))
     assert backlog.is_half_full == is_half_full
+
+
+def test_job_that_can_never_fit_is_not_told_to_try_again():
+    backlog = JobBacklog("report", KEYS, 8 * KIB)
+    backlog.grant(13, [])
+    with pytest.raises(zmesh.BacklogFull, match=r"16,384 bytes.*only 8,192.*less data, or raise store_limit_bytes"):
+        backlog.grant(14, [])

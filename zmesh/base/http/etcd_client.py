@@ -41,6 +41,10 @@ T = TypeVar("T")
 Reasons = dict[str, "MemberUnavailable"]  # by endpoint: why the member was unusable at the last attempt
 
 ATTEMPT_S: Final = 1.0  # for an answer, before the next member is asked; doubled when no member has answered
+# If every member has timed out within the last ``OVERLOADED_S``, attempts get this many times as long. Otherwise, a
+# slow cluster would spend its time on TLS handshakes that the client abandons, and a watch could never start.
+OVERLOADED_FACTOR: Final = 4
+OVERLOADED_S: Final = 30.0
 LOGIN_S: Final = 30.0  # for a password check, which can take long on a busy machine
 RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has answered
 QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
@@ -101,6 +105,7 @@ class EtcdClient:
         self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
         self._session = HttpSession(address.endpoints[0], address.tls)
         self._answered_at: dict[str, float] = {}
+        self._timed_out_at = dict.fromkeys(address.endpoints, NEVER)
         self._streams: dict[aiohttp.StreamReader, None] = {}
         # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
         self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
@@ -120,7 +125,8 @@ class EtcdClient:
 
     @property
     def _attempt_s(self) -> float:
-        return max(ATTEMPT_S, self._least_wait_s)
+        is_overloaded = self._clock() - min(self._timed_out_at.values()) < OVERLOADED_S
+        return max(ATTEMPT_S * (OVERLOADED_FACTOR if is_overloaded else 1), self._least_wait_s)
 
     def give_up(self, endpoint: str) -> None:
         """Switch to the next member, unless another request has already done so."""
@@ -271,6 +277,8 @@ class EtcdClient:
         return await self._session.request("POST", endpoint + path, request, headers)
 
     def _unavailable(self, endpoint: str, error: Exception) -> MemberUnavailable:
+        if isinstance(error, TimeoutError):
+            self._timed_out_at[endpoint] = self._clock()
         refusal = self._session.tls_refusal(endpoint, error)
         return MemberUnusable(refusal) if refusal is not None else _connection_failure(endpoint, error)
 

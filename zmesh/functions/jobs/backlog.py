@@ -49,6 +49,7 @@ class JobBacklog:
     def __init__(self, function: str, keys: JobKeys, limit_bytes: int, setting: str = "store_limit_bytes") -> None:
         self._function = function
         self._keys = keys
+        self._setting = setting
         self._remedy = f"start more workers, cancel jobs, or raise {setting}"
         self.limit_bytes = limit_bytes
         self.free_bytes = limit_bytes  # as of the last ``update``
@@ -84,6 +85,11 @@ class JobBacklog:
     def grant(self, size_class: int, counters: Sequence[KeyValue]) -> None:
         """Allow further jobs of a size class, given the current counters. Raises ``BacklogFull``."""
         spawned, unfinished = self.update(counters)
+        if backlog_bytes(size_class) > self.limit_bytes:
+            raise BacklogFull(
+                f"the job counts as {backlog_bytes(size_class):,} bytes, but the whole queue of {self._function} holds "
+                f"only {self.limit_bytes:,}, so the job was not stored: pass less data, or raise {self._setting}"
+            )
         fitting = self.free_bytes // backlog_bytes(size_class)
         if fitting <= 0:
             raise BacklogFull(

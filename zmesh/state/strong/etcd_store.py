@@ -232,7 +232,9 @@ class EtcdStore(StrongStore):
                 await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
             except MinorityPartition as error:
                 cause = str(error).removesuffix(IF_SILENT)
-                self._absence = f"the etcd store is unavailable: start etcd on {self._machines} ({cause})"
+                self._absence = (
+                    f"the etcd store is unavailable: start etcd on {self._machines}, or reduce its load ({cause})"
+                )
             except NetworkError:  # a refusal, which each call gets at once, with its reason
                 self._absence = ""
                 await asyncio.sleep(TIMEOUT_S)

@@ -617,7 +617,7 @@ HELD: Final = {
     ("~lock", ""): "the lock",
     ("~leader", ""): "the leadership of",
     ("~work", "queue"): "the singleton",
-    ("~work", "node"): "its keys of the actor",
+    ("~work", "node"): "the keys of the actor",
 }
 
 
