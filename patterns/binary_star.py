@@ -293,7 +293,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self.state = STATES.first
         self.refused = 0
         self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
-        self.token = 0  # This is the highest token seen. An active server uses it as its own.
+        # This is the highest fencing token seen so far. An active server passes it to its request handler.
+        self.token = 0
         self._is_primary = is_primary
         self._started_at_ms = started_at_ms
         self._pulse = setting("pulse", pulse, Pulse())
@@ -314,7 +315,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self.state = STATES.first
         self._claims = False
         self._started_at = self.peer_heard_at = self._status_sent_at = now
-        # A number above all earlier runs shows the peer that this server has restarted.
+        # This status number is higher than any from before a restart, which lets the peer notice the restart.
         self.token = self._number = self._next_number(now)
         return self._send_status(now)
 
@@ -398,7 +399,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both servers claim the active role, but the peer held it last. A new number withdraws this server's claim.
+            # Both servers claim the active role, and the highest token's parity shows that the peer was active last. A
+            # claim is valid for only one status number, so a new number withdraws this server's claim.
             self._claims = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)
@@ -456,7 +458,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._was_suspended = True
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
-        self._number = self._next_number(now)  # The new number invalidates responses that are still queued.
+        # With a new status number, the peer's queued heartbeats count as stale, because they echo the old number.
+        self._number = self._next_number(now)
         return self._send_status(now)
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:

@@ -170,7 +170,8 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
             return None
         try:
-            while not self._machine.changed:  # One notification can cover several changed keys.
+            # The machine signals only the first unread change, so check for changed keys before waiting.
+            while not self._machine.changed:
                 if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                     return None
             return self._take_changed()
@@ -208,7 +209,8 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
 
     async def receive(self) -> Changed:
         """Wait for a key to change, and return it with its current value."""
-        async with self._driver.lock:  # One notification can cover several changed keys.
+        # Only one task waits at a time, because the machine signals only once for several changed keys.
+        async with self._driver.lock:
             while not self._machine.changed:
                 await self._driver.next()
             return self._take_changed()
@@ -344,7 +346,8 @@ def _client_sockets(
 ICANHAZ: Final = b"ICANHAZ?"
 KTHXBAI: Final = b"KTHXBAI"
 HUGZ: Final = b"HUGZ"
-WITH_PROPERTIES: Final = b"properties"  # A standby adds this frame to ICANHAZ to get the keys' lifetimes.
+# A pair's passive server adds this frame to its snapshot request, to also get each key's time to live.
+WITH_PROPERTIES: Final = b"properties"
 # A client's private topic is this byte and its identity. No UTF-8 key starts with this byte.
 PRIVATE: Final = b"\xff"
 IDENTITY_BYTES: Final = 16
@@ -525,7 +528,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return self._receive_update(now, update) if socket == update_socket(self._server) else []
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Postpone retries, which would only queue a duplicate behind the message in transit."""
+        """Postpone timeouts and retries while a large message is in transit. A retry would only queue behind it."""
         if progress.socket not in (name(self._server) for name in (snapshot_socket, update_socket, change_socket)):
             return
         self._silent_at = now + self._pulse.silence_s
@@ -542,7 +545,10 @@ class CloneClientMachine(PatternMachine[bool]):
         return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
-        """Reload after updates were dropped. A client with a subtree cannot detect the gap from sequence numbers."""
+        """Load a new snapshot after the driver has dropped updates.
+
+        A client that replicates only a subtree would not notice the loss: gaps in its sequence numbers are normal.
+        """
         return self._reload(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
@@ -590,7 +596,10 @@ class CloneClientMachine(PatternMachine[bool]):
         return [self._request_snapshot()]
 
     def _request_snapshot(self) -> SendMessage:
-        """Build the snapshot request. The client repeats it, because only a request triggers a failover."""
+        """Build the snapshot request.
+
+        The client repeats this request, because a passive server takes over only when a client asks for a snapshot.
+        """
         properties = [WITH_PROPERTIES] if self._is_standby else []
         return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
 
@@ -628,7 +637,9 @@ class CloneClientMachine(PatternMachine[bool]):
     # -- updates -------------------------------------------------------------------------------------------------------
 
     def _receive_update(self, now: float, update: Update) -> list[Effect[bool]]:
-        if update.key[:1] == PRIVATE:  # The subscription has just become active, so updates may be missing.
+        # The server confirms a subscription on the client's private topic. Updates that it published before then were
+        # not received, so load a new snapshot.
+        if update.key[:1] == PRIVATE:
             return self._reload(now) if update.key == self._private else []
         if self.state is CloneClientState.LOADING:
             if update.key != HUGZ:
@@ -851,7 +862,8 @@ class CloneServerMachine(PatternMachine[Any]):
 
 # -- the machine of a server that has a peer ---------------------------------------------------------------------------
 
-# If the active server still publishes this long after a change, it has either applied or dropped the change.
+# If a passive server hears from the active server this long after a client's change, it assumes that the active server
+# has applied or dropped that change.
 UNCONFIRMED_S: Final = 1.0
 
 
@@ -907,7 +919,10 @@ class _PendingChanges:
 
 
 class ClonePairMachine(PatternMachine[Any]):
-    """One server of a pair. It runs ``server`` while ``star`` is active, and otherwise replicates with ``client``."""
+    """One server of a failover pair. The Binary Star machine ``star`` decides which of the two is active.
+
+    The active one runs ``server``. The passive one runs ``client``, to keep a replica of its peer's map.
+    """
 
     def __init__(self, server: CloneServerMachine, star: BinaryStarMachine, client: CloneClientMachine) -> None:
         self.server = server
@@ -970,7 +985,7 @@ class ClonePairMachine(PatternMachine[Any]):
         elif socket == update_socket(0):
             self._pending.confirm(now, frames)
         elif socket == snapshot_socket(0):
-            # The snapshot may be newer than the pending changes, and has no UUIDs to match them with.
+            # The snapshot may already include the pending changes. It has no UUIDs to tell which, so drop them all.
             self._pending.clear()
 
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:

@@ -455,12 +455,14 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._window_bytes = window_bytes
         self._run: int | None = None
         self._wants_first = from_first
-        # If true, an unknown topic starts at message 1. That holds after joining, when any unknown topic is new.
+        # If true, a topic that is seen for the first time is read from message 1. This becomes true once the publisher
+        # has listed its topics, because any other topic must have been created after the subscription.
         self._is_from_first = from_first
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
-        # The buffers of these topics may be full, so their retransmission timers are checked again when the user reads.
+        # These topics have unread messages and no retransmission timer, possibly because their buffers are full. When
+        # the user reads a message, ``take`` checks whether its topic needs a timer again.
         self._full: dict[bytes, None] = {}
         # This maps each prefix whose topic list is incomplete to the position of its next page.
         self._next_pages: dict[bytes, int] = {}
@@ -541,7 +543,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if now >= self._silent_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
             self._ask_at = math.inf
-            # Keep a live connection until the starting sequence numbers are known: a loss would go undetected.
+            # Until the starting sequence numbers are known, messages that a reconnect loses cannot be detected. During
+            # that time, reopen the socket only if it is not connected.
             return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
@@ -559,7 +562,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._ask_at)
 
     def take(self, item: Published | Missed) -> bool:
-        """Release an item's buffer space. Returns True if that unblocked a full topic, and so changed the deadline."""
+        """Free the buffer space of an item that the user has read. Returns whether the deadline may have changed."""
         subscriber = self._topics.get(item.topic)
         if subscriber is None or isinstance(item, Missed):
             return False
@@ -575,7 +578,10 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return item
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
-        """Handle an unread item that is discarded: the next connection then reports a gap of unknown size."""
+        """Forget the publisher's id when an unread item is discarded.
+
+        The next connection then looks like a restart of the publisher, and reports a gap of unknown size.
+        """
         self._run = None
         return []
 
@@ -645,7 +651,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 subscriber.receive_subscribed(now, 1)
         if header.kind is HeaderKind.MESSAGE:
             if subscriber.expected is None:
-                # Do not wait for the list of topics: the publisher may be idle for a long time, or exit.
+                # Start the topic now. The publisher's topic list, which has the starting sequence numbers, may come
+                # late or never, because the publisher may be idle for a long time, or exit.
                 subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES

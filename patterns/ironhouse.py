@@ -198,7 +198,7 @@ class AllowedKeys:
     """
 
     def __init__(self, allowed: Mapping[bytes, str] | str | Path) -> None:
-        """Load the keys. An unreadable directory raises ``KeystoreError`` here, but is only logged later."""
+        """Load the keys. Raises ``KeystoreError`` for an unreadable directory. Later scans only log that error."""
         # These entries override the directory. A name of None denies the key.
         self._amended: dict[bytes, str | None] = {}
         self._directory: Path | None = None

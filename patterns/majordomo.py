@@ -191,7 +191,8 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
             (reply,) = client.request("upper", b"hello")
     """
 
-    # This is the process id while a request is pending. Unlike a flag, it does not block a forked child.
+    # This is the process id while a request is pending, and otherwise 0. A boolean would stay true in a child that is
+    # forked during a request, and the child's own requests would be rejected.
     _requesting_pid = 0
 
     def request(self, service: str | bytes, *frames: Any) -> Body:
@@ -463,8 +464,8 @@ MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # The limit is high, because 
 class MajordomoClientMachine(LazyPirateMachine):
     """A Lazy Pirate client for named services. It delivers each part of a reply, and then an empty list.
 
-    The protocol does not number requests, and need not: a broker answers each request once, and when this machine gives
-    up a request, it closes the connection on which the answer would come.
+    The protocol has no request ids. A late reply still cannot be mistaken for the reply to the next request: the broker
+    answers each request once, and this client closes its connection when it gives up on a request.
     """
 
     def __init__(self, version: int, *, timeout_s: float, tries: int) -> None:

@@ -291,7 +291,7 @@ class WorkerMessage(NamedTuple):
     body: Sequence[bytes] = ()
 
 
-# A reply to this address reaches no client, and only makes its worker available again.
+# No client has this return address. A worker replies to it to become idle again without answering the client.
 NOBODY: Final = (b"zmesh-nobody",)
 
 
@@ -441,7 +441,10 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return self._begin_next() if self.state is WorkerState.IDLE else []
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Postpone the timeout: heartbeats queue behind a large request, and some queues send none during a reply."""
+        """Postpone the heartbeat timeout while a large message is in transit.
+
+        The broker's heartbeats wait behind a large request, and some brokers send none until the reply has arrived.
+        """
         self._lost_at = now + self._pulse.silence_s
 
     def send_part(self, now: float, body: Frames) -> WorkerEffects:

@@ -150,7 +150,10 @@ class ConnectedPeers(_ConnectedPeers):
     """Counts a socket's peers, except over ``inproc``. Create this object before the socket binds or connects."""
 
     def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until ``count`` peers are connected, or were since the last call. Raises ``RequestTimeout``."""
+        """Wait until ``count`` peers are connected. Raises ``RequestTimeout`` after ``timeout_s``.
+
+        The wait also ends if that number was reached since the last call, even if peers have disconnected again.
+        """
         self._wait(self._counted, count, timeout_s, "peers are connected")
 
     def __enter__(self) -> Self:
@@ -165,7 +168,10 @@ class AsyncConnectedPeers(_ConnectedPeers):
     """``ConnectedPeers`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
 
     async def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until ``count`` peers are connected, or were since the last call. Raises ``RequestTimeout``."""
+        """Wait until ``count`` peers are connected. Raises ``RequestTimeout`` after ``timeout_s``.
+
+        The wait also ends if that number was reached since the last call, even if peers have disconnected again.
+        """
         await self._wait_async(self._counted, count, timeout_s, "peers are connected")
 
     async def __aenter__(self) -> Self:

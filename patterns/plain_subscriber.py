@@ -175,7 +175,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         return [DeliverItem(True)]
 
     def take(self) -> Frames:
-        """Remove and return the oldest message. It is empty if one large message has displaced several others."""
+        """Remove and return the oldest message. Returns no frames if none is left because messages were dropped."""
         self._pending_takes -= 1
         return self._pop_oldest() if self._unread else ()
 

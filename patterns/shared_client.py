@@ -210,7 +210,8 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         # Requests are keyed by number, and ordered by retry time.
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
-        self._heard_at = 0.0  # This is the time of the last message, progress or reconnect.
+        # This is the last time that a message arrived, a large message made progress, or the client reconnected.
+        self._heard_at = 0.0
         self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:

@@ -237,7 +237,7 @@ STATES: Final = StateTable(
     ],
 )
 
-# The backlog may use this many bytes per allowed message, so a higher ``waiting`` also raises its size limit.
+# The backlog's size limit grows with ``waiting``, the limit on unread messages, by this many bytes per message.
 BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING
 MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
 # Two clocks that are each accurate to 100 ppm drift apart by at most this many seconds per second.
@@ -247,8 +247,9 @@ DRIFT: Final = 0.0002
 class PublisherClock:
     """Measures delay without synchronized clocks, by assuming that the fastest message had no delay.
 
-    This is the base delay of S. Shalunov et al., Low Extra Delay Background Transport, RFC 6817, 2012. Here it may grow
-    as slowly as clocks drift, so that a queue that grows for hours is noticed too.
+    The smallest difference between arrival time and send time is the base delay (S. Shalunov et al., Low Extra Delay
+    Background Transport, RFC 6817, 2012). It may rise only as fast as clocks drift apart, so even a delay that builds
+    up over hours is detected.
     """
 
     __slots__ = ("_min_offset_s", "_seen_at")
@@ -282,7 +283,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._max_waiting = waiting
         self._waiting = 0
         self._oldest_since = 0.0  # The oldest unread message arrived at or before this time.
-        self._clocks: dict[bytes, PublisherClock] = {}  # The keys are run ids, oldest first.
+        # The keys are the random ids that publishers choose at each start. The oldest comes first.
+        self._clocks: dict[bytes, PublisherClock] = {}
         self._reason = ""
         self.skips_messages = newest
         # With ``newest``, this holds the newest unread message for each publisher and topic.

@@ -437,7 +437,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     # -- what the workers and callers do -------------------------------------------------------------------------------
 
     def _translate(self, now: float, name: str, effects: Iterable[Effect[list[bytes]]]) -> Effects:
-        """Convert the effects of the worker or caller ``name``, whose socket has the same name."""
+        """Convert the effects of the inner Majordomo worker or client ``name`` to effects of this machine."""
         translated: Effects = []
         for effect in effects:
             if isinstance(effect, SendMessage):
@@ -574,7 +574,8 @@ CREATE TABLE IF NOT EXISTS requests (
 class TitanicStore:
     """Requests and answers in an SQLite file that belongs to one process.
 
-    The file does not grow beyond ``max_file_bytes``, nor does it fill the disk: SQLite needs room to delete something.
+    The file does not grow beyond ``max_file_bytes``. The store also leaves some disk space free, because SQLite needs
+    space even to delete rows.
     """
 
     def __init__(self, path: Path, *, max_file_bytes: int, keep_s: float) -> None:

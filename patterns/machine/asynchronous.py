@@ -198,7 +198,8 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     def _read_now(self, name: str) -> None:
         if name not in self._read_soon:
-            return  # A send has since found that no message is waiting.
+            # This read was cancelled, because a check after a send found no waiting message.
+            return
         del self._read_soon[name]
         if self._read_all(name):
             self._read_later(name)

@@ -161,7 +161,10 @@ class ValueCodec(FrameCodec):
             raise PeerError(f"the message is not {wanted}: {error}{advice}") from None
 
     def _validate_array(self, array: Any) -> Any:
-        """Convert the array to the expected type. An empty slice is tried first, to avoid a needless copy."""
+        """Convert the array to the expected type.
+
+        Converting copies the data. It is skipped if a trial with an empty slice shows that the dtype already matches.
+        """
         if self._kind is Any:
             return array
         if array.ndim and (get_origin(self._kind) or self._kind) is type(array):

@@ -47,7 +47,7 @@ LOG_AGAIN_S: Final = 60.0  # Warnings are rate-limited, so that a peer cannot fl
 RECENT_S: Final = 60.0
 # The driver checks this often for messages in transit and for connection faults.
 SAMPLE_INTERVAL_S: Final = 0.2
-# An expired deadline triggers an extra check, unless the previous check is more recent than this.
+# The driver also checks the connections before it handles a timeout, unless its last check is more recent than this.
 MIN_SAMPLE_INTERVAL_S: Final = 0.05
 CLOSED: Final = "this client or server was closed while the call was in progress"
 

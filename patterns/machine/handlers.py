@@ -24,7 +24,8 @@ logger = logging.getLogger("zmesh.patterns")
 ACCEPTS_ERRORS: Final = b"zmesh1:"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
 MAX_ERROR_BYTES: Final = 4096  # An exception's text is truncated to this size, as in the mesh.
-# Nothing cancels a blocking ``serve``, so a ``CancelledError`` comes from an event loop that the handler has run.
+# These exceptions fail only one request of a blocking ``serve``. That call cannot be cancelled, so a ``CancelledError``
+# can only come from asyncio code inside the handler.
 BLOCKING_FAILURES: Final = (Exception, asyncio.CancelledError)
 
 

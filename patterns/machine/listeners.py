@@ -163,7 +163,10 @@ def _host(address: str) -> str:
 
 
 def _duplicate(descriptor: int) -> socket.socket:
-    """Duplicate a socket. Other files raise ``OSError``, because closing a duplicate releases their POSIX locks."""
+    """Duplicate a socket's descriptor. Raises ``OSError`` if it is not a socket.
+
+    Other files must not be duplicated: closing the duplicate would release this process's POSIX locks on the file.
+    """
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("not a socket")
     duplicate = os.dup(descriptor)

@@ -32,8 +32,8 @@ MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 # This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to their values.
 Options = Mapping[int, int | bytes]
 
-# There are no ZMTP heartbeats here: with a bounded receive queue a peer can abort the process with them (libzmq #3937).
-# For the same reason receive queues are unbounded. connections/backlog.py bounds them instead.
+# With a bounded receive queue, ZMTP heartbeats let a peer abort the process (libzmq #3937). These options therefore
+# enable no heartbeats, and leave the receive queue unbounded. connections/backlog.py limits the memory instead.
 _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
@@ -67,7 +67,8 @@ class SocketConfig:
     subscriptions: bytes | Sequence[bytes] = ()
     linger_ms: int = 1000  # Closing waits this long for unsent messages.
     max_frame_bytes: int = MAX_FRAME_BYTES
-    accepts_errors: bool = False  # If true, the routing id tells servers to send error replies.
+    # If true, the socket's routing id gets a prefix which tells servers that this client understands error replies.
+    accepts_errors: bool = False
     # If true, a large last frame is received as a memoryview, without a copy.
     gives_views: bool = False
 
@@ -96,10 +97,12 @@ class SocketConfig:
             # Make a send to a disconnected peer fail, instead of silently dropping the message.
             options[zmq.ROUTER_MANDATORY] = 1
         if self.kind in (zmq.SUB, zmq.XSUB):
-            options[zmq.SNDHWM] = 0  # On a new connection, libzmq drops subscriptions beyond this limit.
+            # Remove the send limit, or libzmq would drop the subscriptions that exceed it on a new connection.
+            options[zmq.SNDHWM] = 0
             # With backoff, a waiting subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0
-        if self.accepts_errors:  # The id is always new, because a ROUTER ignores a duplicate id.
+        # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
+        if self.accepts_errors:
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
         socket = _new_socket(context, self.kind)
         try:

@@ -2,7 +2,7 @@
 
 ZeroMQ's own bound, a finite ``RCVHWM``, lets a peer abort the process (libzmq #3937), and counts messages instead of
 bytes. So ZeroMQ's queues are unbounded, and one thread per process empties them into backlogs that have a limit. That
-thread never runs a machine: it sends nothing, so a program that hangs still falls silent.
+thread only receives. It sends no heartbeats, so peers can still detect a program that hangs.
 """
 
 from __future__ import annotations

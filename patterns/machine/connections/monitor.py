@@ -158,7 +158,8 @@ class EndpointStatus:
             logger.warning("%s cannot use %s: %s", self._owner, self.endpoint, fault.value)
 
 
-# A monitor uses two of a context's sockets. Allowing one monitor per eight sockets leaves three quarters free.
+# A context gets at most one monitor per this many sockets of its socket limit. Each monitor uses two sockets, so
+# monitors take at most a quarter of the limit.
 SOCKETS_PER_MONITOR: Final = 8
 
 _numbers = itertools.count()
