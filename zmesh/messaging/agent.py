@@ -235,7 +235,7 @@ class Agent:
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
-                # Update the budget first, because opening a record group may reduce it further.
+                # Store the outbox's remaining bytes first, because ``open_record_group`` may reduce them further.
                 outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 (route.payloads or outbox.open_record_group(route)).append(payload)
                 number = outbox.next_record
@@ -536,7 +536,7 @@ class Agent:
         metadata: Mapping[str, str] | None = None,
         weight: int | None = None,
     ) -> None:
-        """Change the agent's record, and announce it. Raises ``ConfigurationError``, and then changes nothing."""
+        """Change the agent's registry entry, and announce it. On ``ConfigurationError``, nothing is changed."""
         names = self._capabilities if capabilities is None else checked_capabilities(capabilities)
         metadata = self._metadata if metadata is None else metadata
         weight = self._weight if weight is None else weight
@@ -860,7 +860,7 @@ class AgentManager:
                 return agent_id
 
     def records(self) -> tuple[AgentRecord, ...]:
-        """The records of this node's agents as announced to the mesh, sorted by id."""
+        """The registry entries of this node's agents, sorted by agent id."""
         return tuple(self._records[agent_id] for agent_id in sorted(self._records))
 
     def _announce_health(self) -> None:
@@ -934,7 +934,7 @@ class AgentManager:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Receipt:
-        """Send a message that gets a span, or belongs to a trace."""
+        """Send a message that needs its own tracing span, or is part of an existing trace."""
         tracing = self.tracing
         from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
@@ -996,7 +996,7 @@ class AgentManager:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Receipt:
-        """Send to the chosen agent. If all links are full, send to the first agent that has room again."""
+        """Send to one agent with the capability. If no link has room, send to the first agent that has room again."""
         router = self.router
         from_agent = agent.agent_id
         check_options(from_agent, message_type, priority, ttl_ms, encoding)

@@ -243,8 +243,8 @@ class OpenRequests:
             except (KeyError, asyncio.InvalidStateError):  # The request has ended, or its caller was cancelled.
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
-            # Record the last request's latency for all replies of the group. Reading the clock for each reply would
-            # double the cost of processing it.
+            # Record the last request's latency for all of these replies. Reading the clock for each reply would double
+            # the cost of processing it.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests with progress, keepalives or streams -----------------------------------------------------------------

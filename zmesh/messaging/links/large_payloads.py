@@ -48,7 +48,7 @@ class FrameOutbox(Outbox):
 
     @abstractmethod
     def update_budget(self) -> None:
-        """Recompute the budget from the credit, the congestion window and the frame size."""
+        """Recompute how many bytes senders may append, from the credit, the congestion window and the frame size."""
 
     @abstractmethod
     def wake_senders(self) -> None:
@@ -237,7 +237,10 @@ class LargePayloadSender:
                 del self._lock_waiters[key]
 
     def fits_one_piece(self, size: int, priority: int) -> bool:
-        """Whether a payload needs no chunks. An urgent payload gets a higher limit, to bypass a held ``chunk_lock``."""
+        """Whether a payload can be sent without splitting it into chunks.
+
+        While another payload is being sent in chunks, an urgent payload gets a higher limit, so that it need not wait.
+        """
         is_urgent = priority >= HIGH and self.chunk_lock.is_taken
         return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
 
@@ -250,7 +253,10 @@ class LargePayloadSender:
         return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
 
     def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
-        """Whether the waiting senders of this priority can send between two chunks without reordering any mailbox."""
+        """Whether the waiting senders of this priority may send between two chunks of a message to ``mailbox``.
+
+        They may not if one of them needs chunks too, or would overtake that message to the same mailbox.
+        """
         whole_bytes = self._congestion.whole_bytes
         return not any(
             waiter.size > whole_bytes or (mailbox is not None and waiter.mailbox == mailbox)

@@ -87,7 +87,7 @@ DELIVER: Final = Verdict.DELIVER
 
 
 class LinkOwner(Protocol):
-    """The part of ``LinkTable`` that a link uses. See that class for the meaning of each member."""
+    """The part of ``LinkTable`` that a link uses. That class documents these attributes and methods."""
 
     runtime: NodeRuntime
     dispatcher: RecordDispatcher
@@ -295,7 +295,7 @@ class Link(FrameOutbox):
             self.budget = self.budget_base - pending
 
     def _update_room(self) -> None:
-        """Adapt the budget and the frame size to the congestion window, and wake waiting senders and answers."""
+        """Adapt the send limit and the frame size to the congestion window, and wake the tasks that wait to send."""
         has_path_room = self.sending.path_room_bytes > 0
         self._normal_frame_bytes = min(FRAME_BYTES, self._congestion.chunk_bytes)
         self.frame_bytes = max(self._normal_frame_bytes, min(self.frame_bytes, self._congestion.chunk_bytes))
@@ -412,7 +412,7 @@ class Link(FrameOutbox):
                 self._table.wake(self.node_id)
 
     def _send_repairs(self) -> None:
-        """Send the repairs in as few frames as possible. If a repair is lost, the peer requests it again."""
+        """Resend the published frames that the peer has missed. If they are lost again, the peer asks again."""
         repairs = self.repairs
         if not self.connection.has_been_connected and len(repairs) <= MAX_EARLY_REPAIRS:
             self.connection.open()  # ``connected`` will send the repairs.
@@ -548,7 +548,8 @@ class Link(FrameOutbox):
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
-                # Handlers pin too many bundles. Tell the peer to stop bundling, which takes a frame without records.
+                # Handlers hold memoryviews that keep too many multi-payload buffers (bundles) allocated. Send a frame
+                # without records, which tells the peer to send its payloads separately.
                 self._send_bare(0)
         if frame.controls is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
@@ -857,15 +858,15 @@ class InboundSession:
     def _deliver_record_groups(
         self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
     ) -> int:
-        """Deliver each record group, urgent groups first. Returns the bytes of credit that the records still hold."""
+        """Deliver the record groups, the most urgent first. Returns the bytes of credit that the records still hold."""
         held = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
-            # Charge each group by its own size. The frame's average would understate large messages among small ones.
+            # Charge credit by each record group's own size. The frame's average would be too low for large messages.
             if is_large:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # The age, which is subtracted from the TTL, is the frame's delay at the sender plus the time spent on its
-            # earlier groups here. Answers have no TTL: they reuse ``ttl_ms`` to report their agent's load.
+            # The records' age is subtracted from their TTL. It is the frame's delay at the sender, plus the time spent
+            # here on earlier record groups. Answers have no TTL: they reuse ``ttl_ms`` to report their agent's load.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):

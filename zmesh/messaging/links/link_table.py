@@ -30,7 +30,7 @@ MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
 MAX_CLOSED_SESSIONS: Final = 16_384  # This is the largest possible number of members in a mesh.
-# The search for a peer's address is retried with this backoff. Its handshake takes milliseconds, or fails after 4 s.
+# The search for a peer's address is retried with this backoff.
 SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)
 
 
@@ -100,8 +100,9 @@ class LinkTable:
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
-        # Session numbers must increase across restarts, and each process starts from its clock-based incarnation. Count
-        # up by 1: a number taken from the clock could exceed the next incarnation if the clock were set back.
+        # Session numbers must increase, even across restarts. A process counts up from its incarnation, which is based
+        # on its start time. If each session took the current time instead, and the clock were then set back, the next
+        # process could start with a lower number.
         self._last_session += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
@@ -289,7 +290,7 @@ class LinkTable:
         return list(self._awake)
 
     def tick(self, now: float) -> float:
-        """Run the timers of the links that are awake. Returns the next deadline."""
+        """Run the timers of the links that are connected or have pending work. Returns the next deadline."""
         first = inf
         for link in self.awake():
             due = link.handle_timeout(now) if link.closed is None else inf
@@ -377,7 +378,7 @@ class LinkTable:
 class AddressFinder:
     """Asks the control plane for the addresses of peers, once there is something to send to them.
 
-    In a wide mesh, the addresses of most members are unknown at first. ``want`` may be called at any rate: the control
+    In a large mesh, the addresses of most members are unknown at first. ``want`` may be called at any rate: the control
     plane is asked at once, and then with exponential backoff. The search ends when the calls stop.
     """
 

@@ -110,12 +110,12 @@ class Mailbox:
         self.delivered = 0
         self._suspended = 0
         self._in_flight = limits.in_flight
-        # If true, a full mailbox drops messages instead of making senders wait. Published and local messages to such a
-        # mailbox therefore use no credit: they are ``UNMETERED``.
+        # If true, a full mailbox drops messages instead of making senders wait. Published messages and messages from
+        # this node are then exempt from flow control.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # The messages of suspended handlers normally count towards the node's ``_in_flight`` buffer. These count the
-        # bytes of two exceptions: messages that hold link credit because the buffer is full, and messages that use no
-        # credit.
+        # These count the message bytes of suspended handlers that the node's ``_in_flight`` buffer does not cover.
+        # ``_held_credit_bytes`` is for messages that keep their link's credit because that buffer is full.
+        # ``_unmetered_bytes`` is for messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -379,7 +379,7 @@ class Mailbox:
     async def _trace(
         self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
     ) -> None:
-        """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
+        """Handle a batch with ``begin`` (``_run`` or ``_answer``), in the tracing context of each message."""
         scope = self._tracing.without_spans(batch.trace) if batch.trace else None
         if scope is not None:
             if batch.trace is OWN_TRACES:
@@ -433,7 +433,7 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            # Make the deadline shortcut below fail, so that ``admit`` checks whether each stream can be resumed.
+            # Force the call of ``admit`` below, which checks whether each stream can be resumed.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         try:
@@ -917,8 +917,8 @@ class Mailboxes(dict[int, Mailbox]):
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # After a policy change, senders without a registry record are checked again. ``_undecided`` has their node and
-        # agent ids, or is None if all senders must be checked.
+        # After a policy change, senders that the registry does not list yet are checked again later. ``_undecided`` has
+        # their node and agent ids, or is None if all senders must be checked.
         self._recheck_at = self._recheck_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None
         self._sweep_at = 0.0

@@ -113,8 +113,8 @@ class CongestionWindow:
         self._restart()
 
     def _forget_path(self) -> None:
-        # Call ``sent`` only with at least this many bytes in flight. The threshold starts at 0, so that the first
-        # frames of a connection measure its round-trip time.
+        # The link times a frame, by calling ``sent``, only if at least this many bytes are in flight. The threshold
+        # starts at 0, so that the first frames of a connection measure its round-trip time.
         self.measured_from_bytes = 0
         # This is the minimum round-trip time, which is assumed to include no queueing delay.
         self._base_s = inf

@@ -226,7 +226,7 @@ ANY_NUMBER: Final = 1 << 62
 
 
 class OutboxState(enum.Enum):
-    """Whether a span waits, has been sent to a node, or has ended."""
+    """Whether a range of messages is waiting to be sent, awaits an acknowledgement, or needs no further sending."""
 
     WAITING = "waiting"
     OUT = "out"
@@ -252,7 +252,7 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The sender's queue for one agent and priority: ``waiting`` has the unsent spans, ``out`` the unacked spans."""
+    """The sender's queue for one agent and priority. Unsent messages are in ``waiting``, unacked ones in ``out``."""
 
     __slots__ = (
         "gone",
@@ -275,7 +275,7 @@ class OutboundSequence:
         self.out: deque[OutboxEntry] = deque()
         # This is the number of messages in ``out``.
         self.out_count = 0
-        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        # This counts the message ranges in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
         # This is the highest message number so far.
         self.newest = 0
@@ -297,7 +297,7 @@ class OutboundSequence:
         return bool(waiting)
 
     def drop(self, slack: int) -> None:
-        """Count a waiting span as expired. Cleans up the queue when half of it has expired."""
+        """Count a waiting message range as expired, and compact the queue once half of the queue has expired."""
         self.gone += 1
         if self.gone > slack and self.gone * 2 > len(self.waiting):
             self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
@@ -434,7 +434,7 @@ class DurableSender:
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
         self._serial = 0
-        # This counts the unfinished entries with an expiry time, to decide when to compact the heap.
+        # This counts the unfinished message ranges with an expiry time, to decide when to compact ``expiries``.
         self._expiring = 0
 
     # -- inputs --------------------------------------------------------------------------------------------------------
@@ -614,7 +614,7 @@ class DurableSender:
 
     @property
     def waiting(self) -> int:
-        """The number of waiting spans."""
+        """The number of message ranges that are waiting to be sent."""
         return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
 
     def out_bytes(self, node_id: str) -> int:
@@ -645,7 +645,7 @@ class DurableSender:
         return sequence
 
     def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
-        """End the spans that the node has acknowledged, and append them to ``spans``."""
+        """Finish the message ranges that the node has acknowledged, and append them to ``spans``."""
         out = sequence.out
         node = sequence.node
         while out and out[0].span.last <= last:
@@ -688,7 +688,7 @@ class DurableSender:
         return expired
 
     def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
-        """Continue after a change of these sequences: drop expired spans, and send as much as possible."""
+        """Drop expired messages, and send as many as possible. Call this after changing the given sequences."""
         effects = list(self._expire(now))
         nodes: dict[ReceivingNode, None] = {}
         for sequence in sequences:
@@ -799,7 +799,7 @@ class InboundSequence:
         # the messages are still missing, and the sender is asked to resend them.
         self.undone_at = -1
         self.waiting: deque[PendingSpan] = deque()
-        # This counts the spans in ``waiting`` that have expired and are not removed yet.
+        # This counts the message ranges in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
         # These are the messages that the handler is working on.
         self.out: PendingSpan | None = None
@@ -819,7 +819,7 @@ class InboundSequence:
         return waiting[0] if waiting else None
 
     def drop(self, pending: PendingSpan) -> None:
-        """Count a waiting span as expired. Cleans up the queue when half of it has expired."""
+        """Count a waiting message range as expired, and compact the queue once half of the queue has expired."""
         self.gone += 1
         if self.waiting and self.waiting[0] is pending:
             self.retry_at = None
@@ -876,11 +876,12 @@ ATTEMPTS: Final = 10
 RETRY: Final = Backoff(0.1, 60.0)
 # After a failed commit, its messages are requested again only after this delay, because the disk may be full.
 UNDO_WAIT_S: Final = 1.0
-# A message that may have crashed a process (a poison candidate) has its last attempt in isolation. That attempt may
-# take hours, so it blocks the first attempts of other candidates only for this long.
+# A message that may have crashed a process gets its last attempt while no other suspect message runs. That attempt may
+# take hours, so suspect messages that have had no attempt yet wait for it only this long.
 ISOLATION_S: Final = 5.0
-# First delivery attempts are not committed in advance, so a restarted node does not know which message may have crashed
-# it. So for this many messages at the front of each sequence, it commits the attempt before the handler starts.
+# A first delivery attempt is normally not written to the journal, so after a crash it is unknown which message was
+# being handled. A restarted node therefore writes each attempt before the handler starts, for this many messages at the
+# front of each sequence.
 COUNTED_AT_START: Final = 4096
 
 
@@ -941,8 +942,8 @@ class DurableReceiver:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A message that has used all its attempts becomes a dead letter. A reassignable message is kept until its
-            # sender has been asked: it may have moved to another node, and would become a dead letter on both.
+            # A message that has used all its attempts becomes a dead letter. But if the sender may have reassigned it
+            # to another node, keep it until the sender has been asked, or both nodes could make it a dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
                 continue
@@ -1066,7 +1067,7 @@ class DurableReceiver:
         has_begun_next: bool = False,
         cause: RemovalCause = RemovalCause.HANDLED,
     ) -> tuple[ReceiverEffect, ...]:
-        """End a span's messages up to number ``last``, because they were handled, or for another ``cause``.
+        """Finish the delivered messages up to number ``last``. ``cause`` says why, usually that they were handled.
 
         Pass ``has_begun_next`` if the handler has started on the next message. Otherwise the rest is requeued.
         """
@@ -1345,8 +1346,8 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # The wait for a committed attempt count applies to this delivery only. If the rest of the span is requeued,
-            # it can be delivered without that wait.
+            # If ``may_begin`` was false, the attempt is written to the journal before the handler starts. That applies
+            # only once: if some of these messages are requeued, their next delivery does not wait for the journal.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 

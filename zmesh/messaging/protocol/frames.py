@@ -98,7 +98,7 @@ class Kind(enum.IntEnum):
     TREE = 15
     # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
     STATE = 16
-    # Published messages (``topic_codec.py``). They are sent only to nodes whose record has ``max_unicast_bytes``.
+    # Carries published messages (see ``topic_codec.py``), only to nodes that announce ``max_unicast_bytes``.
     UNICAST = 17
     # Messages between several pairs of agents (``split_interleaved``), for peers that announce ``takes_interleaved``.
     INTERLEAVED = 18
@@ -239,7 +239,7 @@ class BundleFrame(Frame):
 
 
 class FeatureFrame(BundleFrame):
-    """A frame that announces the optional formats that its sender accepts. Only frames without records do so."""
+    """A frame without records that announces which optional wire formats its sender can read."""
 
     takes_interleaved: bool = False
 
@@ -273,8 +273,8 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """
 
     priority: _Priority = 1
-    # HIGH and CRITICAL frames may overtake frames of a lower priority only. So each names the frame that must be
-    # delivered before it: this is the first message number of the previous frame with at least the same priority.
+    # A frame may overtake only frames of a lower priority. To enforce that, ``after`` names the frame that must be
+    # delivered first: the previous frame with at least the same priority, identified by its first message number.
     after: _Number = 0
 
 
@@ -477,7 +477,7 @@ def _check_correlations(record_group: RecordGroup) -> None:
     if record_group.kind is _INTERLEAVED:
         _check_interleaved(record_group, correlations)
     elif len(correlations) != (len(record_group.payloads) or 1):
-        # A group without payloads counts as one record, whose payload is the frame's attachment.
+        # A record group without payloads counts as one record, whose payload is the frame's attachment.
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
@@ -639,7 +639,7 @@ MAX_POLICIES: Final = 64
 
 
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
+    """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
 
     ticket: _Number
     # Older nodes ignore the following fields, and those after ``refusals`` in ``PolicyReport`` and ``RefusalsLeft``.
@@ -676,7 +676,7 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
 
 
 # A checkpoint is the end of an audit log, countersigned by another node. Its size is about 700 bytes, at most 4,096.
-# Like AskPolicy, these control messages are only for nodes whose record has ``has_policies``.
+# The following control messages are sent only to nodes that announce ``has_policies``.
 
 MAX_CHECKPOINTS: Final = 12
 _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -757,7 +757,7 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """Asks which of the receiver's agents are in groups, and for later changes. Only for nodes that have policies."""
+    """Asks a node which groups its agents have joined, and subscribes to changes. Older nodes do not support it."""
 
 
 class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
@@ -770,7 +770,7 @@ class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """Takes the receiver out of service, with ``timeout_ms`` to finish its work, or back into service.
 
-    Only for nodes whose record has ``supports_activity``.
+    It is sent only to nodes that announce ``supports_activity``.
     """
 
     ticket: _Number
@@ -802,7 +802,7 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Asks a node for the latest losses that it knows. Only for nodes whose record has ``supports_activity``."""
+    """Asks a node for its recent message losses. It is sent only to nodes that announce ``supports_activity``."""
 
     ticket: _Number
 
@@ -815,7 +815,7 @@ class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18)
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Searches the receiver's audit log, as with ``AuditQuery``. Only for nodes whose record has ``supports_audit``."""
+    """Searches a node's audit log, like ``AuditQuery``. It is sent only to nodes that announce ``supports_audit``."""
 
     ticket: _Number
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
@@ -833,7 +833,7 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     error: _Detail = ""  # The last part may explain why entries are missing.
 
 
-# The next control messages are only for nodes whose record has ``supports_rulings``.
+# The following control messages are sent only to nodes that announce ``supports_rulings``.
 
 _Digest = Annotated[int, Meta(ge=0)]
 
@@ -933,7 +933,8 @@ class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31)
     """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
 
     ticket: _Number
-    # These fields say where to resume: the last ``HistoryReport.epoch`` (or 0), and the highest revision received.
+    # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
+    # ``after`` is the highest revision of the statistics received so far.
     epoch: _Number
     after: _Number
 
@@ -954,7 +955,7 @@ _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 
 
 class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
-    """Asks for a node's publishers and subscribers. Only for nodes whose record has ``supports_observers``."""
+    """Asks for a node's publishers and subscribers. It is sent only to nodes that announce ``supports_observers``."""
 
     ticket: _Number
     pattern: _TopicName
@@ -1193,8 +1194,9 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # The sender remembers these of its processes, as (producer id, last message number). The receiver keeps all other
-    # messages, because a sender whose disk was rolled back has forgotten them, and not reassigned them.
+    # This lists the messages that the sender remembers, as (producer id, last message number) for each of its
+    # processes. The receiver must keep all other messages: the sender has not reassigned them, but has forgotten them
+    # because its disk was rolled back.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1226,8 +1228,8 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
     gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The sender may reassign the messages after ``last``: the receiver has not started them, and waits for
-    # ``assignments`` before it does.
+    # The sender may reassign the messages after ``last`` to other agents. The receiver has not started to handle them,
+    # and waits for the sender's answer in ``assignments``.
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
