@@ -136,7 +136,7 @@ MAX_INCARNATION_DIGITS = 19
 
 MACHINE = "machine"
 RESTORED_ON = "restored"  # the file that names the machine on which the root CA key was restored
-# This placeholder is stored as the founder of the Raft store if the founder's name is unknown.
+# This placeholder is stored if the name of the machine that created the Raft store is unknown.
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
@@ -268,7 +268,8 @@ class Keystore:
             raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
-            # The lost machine's serial counter is unknown. The time in ms is larger, so no serial number is reused.
+            # The last serial number that the previous CA issued is unknown. Continue from the time in ms, which is
+            # larger, so that no serial number is reused.
             records.next_serial = max(records.next_serial, now_ms)
             records.certificates = self._known_certificates() | records.certificates
             if new_strong_store and records.strong_founder == FIRST_MACHINE:
@@ -309,7 +310,7 @@ class Keystore:
         return Inventory(self._directory, self.open_rulings(), own, is_founding=self.has_authority())
 
     def machines(self, now_ms: int) -> list[Machine]:
-        """List the admitted machines that this machine knows of. The entries omit warnings about roles."""
+        """List the admitted machines that this machine knows of. Their roles are not checked for warnings."""
         return list(self.inventory().listing(now_ms, warns=False).machines)
 
     def remembered(self) -> tuple[str, ...]:
@@ -435,9 +436,10 @@ class Keystore:
     def to_renew(self, node_id: str, now_ms: int, *, is_founder_there: bool) -> StoredNode | None:
         """This machine's keys and certificate if a CA should renew the certificate now, otherwise None.
 
-        Renewal is due after half of the lifetime, and after a change of roles, because earlier versions read the roles
-        from the certificate. A certificate from a delegated CA is also replaced as soon as the root CA is reachable
-        (``is_founder_there``): the new certificate outlasts the delegation, and earlier versions accept it.
+        Renewal is due after half of the lifetime. It is also due when the machine's roles change, because older zmesh
+        versions read the roles from the certificate. A certificate from a delegated CA is also replaced as soon as the
+        root CA is reachable (``is_founder_there``): the new certificate outlasts the delegation, and earlier versions
+        accept it.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
         if machine is None or self.has_authority():
@@ -924,7 +926,7 @@ class NodeStore:
         if not lock.try_acquire():
             return None
         try:
-            # A process that crashed may have left its announcement behind.
+            # A process that crashed may have left behind the file with its pid and addresses.
             remove(directory / ANNOUNCEMENT)
         except KeystoreError:
             lock.release()
@@ -932,7 +934,7 @@ class NodeStore:
         return lock
 
     def announcement(self, name: str) -> RunningNode | None:
-        """The announcement of the process that runs this node, or None if there is none yet."""
+        """Read the pid and addresses that this node's process has stored, or return None if there are none yet."""
         path = self.path(name) / ANNOUNCEMENT
         data = read_private(path)
         if data is None:
@@ -951,7 +953,7 @@ class NodeStore:
             return self._announced(filter(self._is_locked, self.names()))
 
     def running_at_once(self) -> list[RunningNode]:
-        """Like ``running``, but never waits. While another process holds the guard, crashed nodes may be listed too.
+        """Like ``running``, but never waits. While another process holds ``guard()``, crashed nodes may be listed too.
 
         A long list is cached, because all of its nodes may be polling it, which would have a quadratic cost.
         """

@@ -49,12 +49,12 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# A new node skips all broadcasts before the positions that it gets in a HELLO or an ANSWER. To a node that must not
-# skip any, the positions are sent with these kinds instead.
+# When neighbours connect, they tell each other which broadcast numbers they have reached. A new node that gets these
+# numbers in a HELLO or ANSWER message skips all earlier broadcasts. This maps both kinds to ones without that effect.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
 # The first connections to neighbours get this timeout, which allows for all nodes of the mesh connecting at once.
 FIRST_TRY_S: Final = 3.0
-# If the trees are in use, a neighbour greets a new member within this time. Silence means that nobody has broadcast.
+# If the trees are in use, a neighbour contacts a new member within this time. Silence means that nobody has broadcast.
 GREETED_S: Final = 10.0
 
 
@@ -114,7 +114,8 @@ class BroadcastTrees:
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
-        # For each origin whose broadcast could not be verified yet, this has the neighbour to ask for it again.
+        # If a node's broadcast arrives before its certificate, the signature cannot be checked. This maps each such
+        # node to the neighbour that forwarded the broadcast, which is later asked to resend it.
         self._unverified: dict[str, str] = {}
         # This is the flow control credit of the frame that is currently being received or published.
         self._credit: SharedCredit | None = None
@@ -132,15 +133,15 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            # This member has joined after the first broadcast, and must be told which broadcasts to skip. Only an
-            # established node can tell it that, so mark this node as established.
+            # This member has joined after the first broadcast, and must be told which broadcasts to skip. This node
+            # cannot tell it while it counts as new to the trees itself, and ``settle`` ends that state.
             self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
         sender = self._unverified.pop(node_id, "")
         if sender in self._neighbours:
-            # A new greeting makes the neighbour resend the broadcasts that could not be verified before.
+            # Repeating the handshake makes the neighbour resend the broadcasts that could not be verified before.
             self._add(now, sender, is_greeting=True)
 
     def member_away(self, node_id: str) -> None:
@@ -242,7 +243,7 @@ class BroadcastTrees:
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
     def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
-        """Process records of a neighbour, ``credit_bytes`` bytes each. Returns how many of them are still held."""
+        """Process a neighbour's records, which use ``credit_bytes`` each. Returns how many still hold their credit."""
         sender = outbox.origin.node_id
         held = 0
         for payload in record_group.payloads:
@@ -278,11 +279,11 @@ class BroadcastTrees:
         self._apply(self.machine.receive(now, sender, message))
 
     def _wake_for(self, now: float, message: TreeMessage) -> None:
-        """Leave the dormant state if the message shows that some node has sent a broadcast."""
+        """Start using the trees if they are still unused, and the message shows that some node has sent a broadcast."""
         if self._is_dormant and now >= self._new_until:
             self.machine.settle()
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
-            # If the neighbour lists positions, the trees were already in use when this node joined.
+            # If the neighbour lists earlier broadcasts, the trees were already in use when this node joined.
             if message.entries:
                 self._is_dormant = False
                 self._first_receivers.clear()
@@ -290,12 +291,12 @@ class BroadcastTrees:
             self._wake(now)
 
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
-        """Whether the frame's origin has signed it. A frame that was received before needs no check: it is dropped."""
+        """Whether the frame has its publisher's signature. Duplicates pass unchecked, and are dropped later."""
         if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
             return True
         member = self._members.get(frame.origin)
         if member is None:
-            # ``add_member`` requests the frame again once its origin's certificate is known.
+            # ``add_member`` requests the frame again once the broadcasting node's certificate is known.
             self._unverified[frame.origin] = sender
             return False
         return self.is_genuine(frame, member.certificate, sender)
@@ -320,7 +321,7 @@ class BroadcastTrees:
         return tuple(self._neighbours)
 
     def greet_again(self, node_id: str) -> None:
-        """Repeat the greeting to a neighbour that has reset its session, so that it adds this node to its trees."""
+        """Repeat the handshake with a neighbour after its session reset, so that it adds this node to its trees."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_over:
             self._add(self._runtime.clock(), node_id, is_greeting=True)
@@ -524,7 +525,7 @@ class DeliveredFrame:
             self._credit.release()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the agent holds at least ``max_bytes``, and has finished nothing for ``wait_s``."""
+        """Whether the agent's backlog is at least ``max_bytes``, and it has finished no message for ``wait_s``."""
         return credit.consumer.held_bytes >= self._max_bytes and now - credit.consumer.progress_at >= wait_s
 
 

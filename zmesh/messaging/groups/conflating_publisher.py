@@ -32,7 +32,7 @@ from zmesh.transport.interfaces import PublishSocket
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 MAX_SUBSCRIPTIONS: Final = 10_000  # limits the memory that peers can make this node use
-MESSAGE_BYTES: Final = 32  # the overhead of a message in a round, besides its payload, group and key
+MESSAGE_BYTES: Final = 32  # the overhead of a message in a batch, besides its payload, group and key
 
 
 def subject_of(message: LatestMessage) -> Subject:
@@ -116,7 +116,7 @@ class ConflationBuffer:
         self.waiting = LatestMessages()
         # This is true while the subscriber is ready for the next batch of messages.
         self.is_wanted = True
-        # The subscriber has asked whether these subjects have newer messages, and is waiting for the reply.
+        # The subscriber is waiting to hear whether there are newer messages for these (group, agent, key) tuples.
         self.asked: list[Subject] = []
         # This is true while a background task is sending a large message.
         self.is_sending = False
@@ -242,7 +242,7 @@ class ConflatingPublisher:
                     lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
 
     def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[RetainedMessage]) -> None:
-        """Add the retained messages of a group to a subscription, unless newer ones wait for it."""
+        """Queue a group's retained messages for a subscriber, except those that a queued message supersedes."""
         buffers = self.buffers[node_id, topic]
         messages = [
             LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, encoding=r.encoding)

@@ -67,9 +67,9 @@ from zmesh.security.policy.rules import Act
 
 # A message that has waited longer than this, about one video frame, may have been superseded.
 STALE_S: Final = 0.03
-# If a refresh takes longer than this, the publisher may be gone, and the agent gets the stale message.
+# Before delivering a stale message, this node asks the publisher for a newer one, and waits this long for the reply.
 REFRESH_TIMEOUT_S: Final = 0.25
-# The round-trip estimate decays with each round, so that one slow reply is forgotten.
+# The round-trip estimate is multiplied by this with each ordinary batch, so that one slow reply is forgotten.
 RTT_DECAY: Final = 0.8
 # After the agent has taken this many other messages, a conflated message is queued even in a busy mailbox.
 MAX_PASSED_OVER: Final = 2
@@ -96,8 +96,8 @@ class ConflatedFeed:
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
-        self.needs_request = False  # the publisher is waiting for this node to request the next round
-        # This node has asked the publisher for newer messages of these subjects, and has no reply yet.
+        self.needs_request = False  # the publisher is waiting for this node to request the next batch
+        # This node has asked the publisher for newer messages of each (group, agent, key) here, and has no reply yet.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
         # This estimates the round-trip time to the publisher. A message that has waited less than that is delivered
@@ -135,8 +135,8 @@ class InFlightCredit:
 class ConflatingSubscriber:
     """Delivers messages to one agent that has subscribed with ``newest=True``.
 
-    The agent gets one message of each priority at a time. The next round is requested only when the agent is ready for
-    it, so that the round is fresh. A message may still become stale on this node, if the process was frozen or the
+    The agent gets one message of each priority at a time. The next batch is requested only when the agent is ready for
+    it, so that the batch is fresh. A message may still become stale on this node, if the process was frozen or the
     agent was busy with another publisher. Then the subscriber first asks the publisher whether there is a newer one.
     """
 
@@ -148,7 +148,7 @@ class ConflatingSubscriber:
         self._unicast = unicast
         self._mailbox = mailbox
         self._due = due
-        # Both lists are indexed by priority. The feeds of one priority are served round-robin.
+        # Both lists are indexed by priority. Within one priority, the subscriptions are served round-robin.
         self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # This has the highest message number seen for each subject, to drop duplicates. A message can arrive both live
@@ -204,7 +204,7 @@ class ConflatingSubscriber:
         return is_own or self._runtime.access.may_publish(feed.node_id, message.group, message.from_agent)
 
     def confirm(self, feed: ConflatedFeed, subjects: Iterable[Subject], now: float) -> None:
-        """Record that the publisher has no newer messages of these subjects."""
+        """Record that the publisher has no newer messages for these (group, agent, key) tuples."""
         pending = self._pending[feed.priority].get(feed)
         if pending is not None:
             pending.fresh_at.update((subject, now) for subject in subjects if subject in pending.fresh_at)
@@ -343,7 +343,7 @@ class ConflatingSubscriber:
 
 
 class DueSubscribers:
-    """The subscribers that may be able to deliver a message. They are advanced in the next tick of the loop."""
+    """Schedules ``advance`` in the next loop iteration for each subscriber that may have a message to deliver."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -391,7 +391,7 @@ class ConflatingSubscribers:
         self._by_agent: dict[int, ConflatingSubscriber] = {}
         self.by_topic: dict[bytes, dict[ConflatingSubscriber, None]] = {}
         self._index: WildcardIndex[bytes] = WildcardIndex()
-        # The feeds are indexed by publishing node, and then by topic and priority.
+        # This has the state of each subscription, by publishing node, and then by topic and priority.
         self._feeds: dict[str, dict[tuple[bytes, int], ConflatedFeed]] = {}
         unicast.register(ConflatedRound, self._receive)
 
@@ -471,7 +471,7 @@ class ConflatingSubscribers:
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def renew(self, node_id: str) -> None:
-        """Forget the refresh requests to a node, because they may have been lost with the previous session."""
+        """Forget the pending requests for newer messages, which may have been lost with the node's previous session."""
         for feed in self._feeds.get(node_id, {}).values():
             feed.refreshing = []
 
@@ -495,7 +495,7 @@ class ConflatingSubscribers:
         return feed
 
     def _receive(self, node_id: str, round_: ConflatedRound, body: bytes | None) -> None:
-        """Validate and accept a round that has arrived over a link. Raises ``ProtocolViolation``."""
+        """Validate and accept a batch of messages that has arrived over a link. Raises ``ProtocolViolation``."""
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation(
@@ -535,7 +535,7 @@ class ConflatingSubscribers:
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
         confirmed = feed.refreshing[: round_.covered]
-        # The publisher answers a refresh request immediately, so its reply measures the round-trip time.
+        # If this batch answers a request for newer messages, it was sent at once, and so measures the round-trip time.
         if round_.covered:
             feed.refreshing = []
             feed.delay_ms = delay_ms

@@ -1,6 +1,6 @@
-"""The ordinary members of groups on this node, and the topics under which their messages are published.
+"""Tracks which local agents have joined which groups, and maps group names to PUB/SUB topics.
 
-``LocalMembers`` hands each frame, of a peer or of this node, to the agents that receive its topic.
+``LocalMembers`` delivers each published frame to those agents, whether it comes from a peer or from this node.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ CONFLATED: Final = b"n"[0]  # the first byte of a ``newest=True`` topic, whose m
 def topic_of(group: str | None) -> bytes:
     """The prefix of a group's frames on the publish socket, or of broadcasts if ``group`` is None.
 
-    The topic of a pattern is only subscribed to. It asks a publisher to send what it publishes to matching groups.
+    Nothing is published on a wildcard pattern's topic. Subscribing to it asks a publisher for all matching groups.
     """
     if group is None:
         return BROADCAST_TOPIC
@@ -111,9 +111,9 @@ def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Retai
 
 
 def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
-    """Decrypt a record if it is sealed.
+    """Return a retained message, decrypted if it was encrypted end to end.
 
-    Records a loss and returns None if that fails, or a required seal is missing.
+    If decryption fails, or the message is unencrypted and the policy forbids that, count it as lost and return None.
     """
     purpose = purpose_of_publication(record.from_agent, origin.group)
     if sealed_purpose(record.payload) == purpose:
@@ -175,7 +175,7 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
     return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
-# Messages wait this long for their sender to appear in the registry. Heartbeats deliver its record within 3 s.
+# Messages wait this long for their sender to appear in the registry. Heartbeats announce a new agent within 3 s.
 UNKNOWN_S: Final = 5.0
 
 
@@ -189,7 +189,7 @@ class Newcomers:
     def __init__(self, runtime: NodeRuntime) -> None:
         self._access = runtime.access
         self._wait_s = runtime.with_min_wait(UNKNOWN_S)
-        # For each publishing node, this is the time at which to stop waiting for its agents' records.
+        # For each publishing node, this is the deadline for its unknown agents to appear in the registry.
         self._until: dict[str, float] = {}
 
     def postpone(self, now: float, origin: Origin, record_groups: Iterable[TopicRecordGroup]) -> bool:
@@ -309,10 +309,10 @@ class LocalMembers:
         *,
         is_own: bool = False,
     ) -> int:
-        """Hand a frame to every agent that receives its topic. Returns the bytes that they still hold, in total.
+        """Deliver a frame to every agent that receives its topic. Returns the total bytes not handled yet.
 
-        ``source`` gets those bytes back when the messages have been handled. ``replays`` hold the frame back for some
-        agents. ``is_own`` says that this node has published it: an agent does not receive its own messages.
+        ``source.release`` is called as those bytes are handled. Agents in ``replays`` get their retained messages
+        first. ``is_own`` says that this node has published the frame: an agent does not receive its own messages.
         """
         if frame.options is not None or self._runtime.access.policy is not None:
             opened = self._open(origin, frame)
@@ -378,7 +378,7 @@ class LocalMembers:
             first += len(record_group.payloads)
 
     def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
-        """Decrypt a frame if it is sealed. Returns None if that fails, or if the policy requires a missing seal."""
+        """Decrypt a frame if it is encrypted. Returns None if that fails, or if required encryption is missing."""
         if frame.options is None or frame.options.message_type < SEALED:
             if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
                 return frame

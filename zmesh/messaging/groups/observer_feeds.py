@@ -31,7 +31,7 @@ T = TypeVar("T")
 QUEUE_BYTES: Final = 8 * 1024 * 1024
 # Each message counts this much more than its size, which limits a queue to about 30,000 messages.
 MESSAGE_BYTES: Final = 256
-# A feed sends this much before it waits for an acknowledgement.
+# A publisher sends this many bytes to an observer before it waits for an acknowledgement.
 WINDOW_BYTES: Final = 128 * 1024
 # These rates limit the CPU time that an observer costs the publishing node, which may also run the observer.
 MAX_MESSAGES_PER_S: Final = 5000
@@ -160,7 +160,7 @@ class ObserverFeed:
         return len(frame.data) + len(frame.body) <= INLINE_BYTES or self.node_id == self._runtime.node_id
 
     def _admit(self, frame: ObservedFrame) -> bool:
-        """Check the policy for a frame, and charge the frame to the window and the rate limits."""
+        """Count a frame against the send window and the rate limits. Returns whether the policy allows sending it."""
         size = queued_size(frame)
         cost_s = max(frame.count / MAX_MESSAGES_PER_S, size / MAX_BYTES_PER_S)
         self._unconfirmed_bytes += size
@@ -222,7 +222,7 @@ class ObserverFeeds:
         self._matching: dict[str, list[ObserverFeed]] = {}
 
     def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
-        """Add or remove an observer. Returns its feed if the observer is new."""
+        """Add or remove an observer. Returns its ``ObserverFeed`` if the observer is new."""
         key = node_id, request.observer
         if not request.groups:
             self._remove([key])
@@ -242,7 +242,7 @@ class ObserverFeeds:
         self._matching.clear()
 
     async def finish(self, timeout_s: float) -> None:
-        """Send for a little longer because this node is leaving, and then report the remaining messages as skipped."""
+        """At shutdown, keep sending for up to ``timeout_s``, and then report the unsent messages as skipped."""
         if tasks := [feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._away]:
             await asyncio.wait(tasks, timeout=timeout_s)
         self._remove(list(self.feeds), reports_gaps=True)

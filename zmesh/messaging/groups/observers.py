@@ -118,7 +118,10 @@ class Observer:
         self.add_missed(MissedMessages(origin.node_id, origin.group, messages, first_id, was_forbidden))
 
     def add_missed(self, missed: MissedMessages) -> None:
-        """Count skipped messages. Beyond ``MAX_GROUPS`` unread counts, they are added up under the group ``>``."""
+        """Count skipped messages by publisher and group, until the reader is told about them.
+
+        Once there are ``MAX_GROUPS`` counters, further messages are counted under the wildcard ``>`` (any group).
+        """
         if len(self._missed) >= MAX_GROUPS:
             missed = replace(missed, group=">")
         key = missed.node_id, missed.group
@@ -175,16 +178,16 @@ class Observer:
         return self._members.messages_of(origin, published)
 
     async def _wait_until_known(self, origin: Origin, record_groups: Sequence[TopicRecordGroup]) -> None:
-        """Wait for the records of new agents, without which the policy cannot decide about their messages."""
+        """Wait until the publishing agents appear in the registry, so that the policy can be checked for them."""
         while self._newcomers.postpone(self._runtime.clock(), origin, record_groups):  # noqa: ASYNC110  # No event marks this.
             await asyncio.sleep(NEWCOMER_POLL_S)
 
 
 class Observers:
-    """The observers of this node, and their requests to publishers.
+    """This node's observers: agents that watch groups without slowing their publishers.
 
-    A publisher of an earlier version knows no observers. At such a publisher, this node subscribes in the ordinary way
-    to the groups in ``members``.
+    Older zmesh versions do not support observers. For publishers that run one, this node falls back to ordinary
+    subscriptions to the observed groups, which ``members`` tracks.
     """
 
     def __init__(self, plane: DataPlane, unicast: UnicastChannel) -> None:

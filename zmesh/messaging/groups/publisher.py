@@ -5,10 +5,10 @@ receives what peers publish.
 
 In a *small* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n
 connections for each of n nodes. There, broadcasts are forwarded along trees (``broadcast_trees.py``), and a node with
-agents in groups subscribes only to nodes whose records say that they publish to groups. Before its first publication to
-a group, a node announces that it publishes. Then it waits until all others have subscribed or declined, or until a
-timeout. It also does so in a small mesh, for two reasons: nodes may disagree on the size of the mesh, and when the mesh
-grows, new nodes learn from the records whom to subscribe to.
+agents in groups subscribes only to nodes whose membership records say that they publish to groups. Before its first
+publication to a group, a node announces that it publishes. Then it waits until all others have subscribed or declined,
+or until a timeout. It also does so in a small mesh, for two reasons: nodes may disagree on the size of the mesh, and
+when the mesh grows, new nodes learn from the records whom to subscribe to.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class Groups:
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
-        # This has each peer's record and the address of its publish socket, by node name.
+        # This has each peer's membership record and the address of its publish socket, by node name.
         self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
         # This maps the id of each agent that is in a queue group to its ``GroupMember.queues``.
@@ -352,7 +352,7 @@ class Groups:
             yield from ((group, agent_id, "queue", queue) for group, queue in queues.items())
 
     def is_member(self, agent_id: int, group: str) -> bool:
-        """Whether an agent here has joined a group, by its name or by a pattern, but not in a queue."""
+        """Whether a local agent has joined a group, by its name or by a pattern. Queue groups do not count."""
         is_conflating = any(subscriber.agent_id == agent_id for subscriber in self._conflating_subscribers.of(group))
         is_observer = self._observers.members.is_received_by(agent_id, topic_of(group))
         return is_conflating or is_observer or self._members.is_received_by(agent_id, topic_of(group))
@@ -555,7 +555,7 @@ class Groups:
                 )
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
-        """Subscribe to a group at all peers. Returns their feeds.
+        """Subscribe to a group at all peers. Returns the subscription at each live peer.
 
         Runs as a loop callback because it may start handlers. Each handler is a task, and cannot be started from inside
         another task.
@@ -999,7 +999,7 @@ class Publisher:
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 
     def expect_subscription(self, node_id: str) -> None:
-        """Let the next broadcast wait for the subscription of a node that has joined, if it has not arrived yet."""
+        """Make the next broadcast wait until a new node has subscribed, unless it has already done so or declined."""
         if not self.topic(None).machine.is_subscribed(node_id) and node_id not in self._declined:
             self.awaited[node_id] = None
 
@@ -1009,7 +1009,7 @@ class Publisher:
         self._arrived.set()
 
     def peer_away(self, node_id: str) -> None:
-        """Stop waiting for a node that was added to ``away``."""
+        """Stop waiting for a node that is dead or has left. The caller must add it to ``away`` first."""
         self.stop_expecting(node_id)
         for topic in self._behind:
             topic.machine.release()
@@ -1091,7 +1091,7 @@ class Publisher:
         return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
 
     def policy_changed(self) -> None:
-        """End the subscriptions that are no longer allowed, and have those renewed that are allowed again."""
+        """End forbidden subscriptions, and make peers resubscribe to the groups that the new policy allows again."""
         changed: dict[str, None] = {}
         for node_id, groups in self._forbidden.items():
             for group in [group for group in groups if self._may_subscribe(node_id, group)]:
@@ -1205,7 +1205,7 @@ class Publisher:
     # -- control messages and time -------------------------------------------------------------------------------------
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
-        """Handle position reports, which a subscriber sends for each topic. Yields the other messages, in order."""
+        """Handle a subscriber's acknowledgements on a fast path. Yields the remaining control messages, in order."""
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
@@ -1230,8 +1230,8 @@ class Publisher:
         elif topic is not None:
             self._receive_topic_control(node_id, control, topic)
         elif control.kind is TopicControlKind.POSITION:
-            # Only subscribers report positions, so restore the node's subscription. It can be missing if the node left
-            # and rejoined, and its UNSUBSCRIBED message arrived last.
+            # The node acknowledges messages, so it still considers itself subscribed. Restore its subscription, which a
+            # delayed UNSUBSCRIBED message may have removed after the node left the group and rejoined.
             self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
@@ -1259,7 +1259,7 @@ class Publisher:
         if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
         if control.kind is TopicControlKind.POSITION:
-            # Only subscribers report positions. Restore the subscription, in case a delayed UNSUBSCRIBED removed it.
+            # Only subscribers send acknowledgements. Resubscribe the node, in case a delayed UNSUBSCRIBED removed it.
             self._subscribe_pattern(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
             self.conflating_publisher.unsubscribe(node_id, control.topic)
@@ -1276,8 +1276,8 @@ class Publisher:
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
             else:
-                # New messages may set a deadline before ``due``, but always at least ``TAIL_WAIT.first_s`` ahead.
-                # Checking again within that time ensures that no deadline is missed.
+                # A message that is published later may need a check before ``due``. Its deadline is at least
+                # ``TAIL_WAIT.first_s`` from now, so checking again by then is early enough.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S

@@ -1,6 +1,6 @@
 """Queue groups: each message that is published to a group goes to one member of each of the group's queues.
 
-The records of agents say which queues they are in. See docs/design/05-routing.md.
+The registry lists the queues that each agent has joined. See docs/design/05-routing.md.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class Queues:
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding
     ) -> Sequence[QueuedMessage]:
-        """Send a message to one member of each queue of the group; waits for room. Empty if the group has no queue."""
+        """Send a message to one agent in each of the group's queues. Waits while too many messages are unhandled.
+
+        Returns a ``QueuedMessage`` for each queue.
+        """
         tracing = self._runtime.tracing
         encoded = key.encode()
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
@@ -112,7 +115,7 @@ class Queues:
             raise
 
     def _free_slot(self) -> None:
-        """Give a slot to the publisher that has waited longest, if one waits."""
+        """Let the longest-waiting publisher send a message. If none waits, lower the count of unhandled messages."""
         while self._waiting:
             slot = self._waiting.popleft()
             if not slot.done():

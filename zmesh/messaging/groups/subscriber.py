@@ -116,7 +116,7 @@ class Subscriptions:
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
-        self.unreported: dict[TopicFeed, None] = {}  # feeds whose publishers must be sent this node's position
+        self.unreported: dict[TopicFeed, None] = {}  # the subscriptions that need to send an acknowledgement
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         unicast.register(LargeRepair, self._receive_large)
@@ -132,7 +132,7 @@ class Subscriptions:
     # -- peers ---------------------------------------------------------------------------------------------------------
 
     def feed(self, node_id: str, topic: bytes) -> TopicFeed | None:
-        """The feed of a peer's topic; None if this node does not subscribe to it."""
+        """Return this node's subscription to a peer's topic, or None if there is none."""
         peer = self.peers.get(node_id)
         return None if peer is None else peer.feeds.get(topic)
 
@@ -166,8 +166,8 @@ class Subscriptions:
             supports_observers,
         )
         self._announce_observers(peer)
-        # ``reversed`` puts the broadcast topic last, because a publisher takes that subscription as the sign that it
-        # knows all of this node's groups.
+        # ``reversed`` puts the broadcast topic last. When a publisher sees the subscription to broadcasts, it assumes
+        # that all of this node's group subscriptions have arrived.
         for topic in (
             *self._conflating_subscribers.by_topic,
             *reversed(self._members.topics),
@@ -176,7 +176,7 @@ class Subscriptions:
                 self._subscribe(peer, topic)
 
     def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
-        """Send this node's observer requests to a peer. Returns events that are set when the peer confirms them."""
+        """Tell a peer which groups local agents observe. Returns events that are set when the peer confirms."""
         if not peer.supports_observers:
             topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
             return [self._subscribe(peer, topic).answered for topic in topics]
@@ -196,7 +196,7 @@ class Subscriptions:
         return [confirmed]
 
     def announce_observers(self) -> list[asyncio.Event]:
-        """Send this node's observer requests to all peers. Returns the confirmation events of the live peers."""
+        """Tell all peers which groups local agents observe. Returns the confirmation events of the live peers."""
         return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
 
     def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
@@ -257,7 +257,7 @@ class Subscriptions:
         self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
-        """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
+        """Resubscribe at each peer that may have ended a subscription because a policy forbade the group."""
         may = self._runtime.access.may_here
         for peer in self.peers.values():
             for feed in peer.feeds.values():
@@ -291,21 +291,21 @@ class Subscriptions:
     # -- groups --------------------------------------------------------------------------------------------------------
 
     def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
-        """Request ``last`` retained messages for an agent that joins a group, from the feeds that exist already."""
+        """Request ``last`` retained messages for a joining agent, through this node's existing subscriptions."""
         pattern = group_of(topic) if topic[0] == PATTERN else None
         if not last:
             return
         for peer in self.peers.values():
             if is_observer and peer.supports_observers:
                 continue
-            # A feed may already exist for other agents, or for another pattern that this agent has joined.
+            # This node may already subscribe to the group, for another agent or for another pattern of this agent.
             for feed in peer.feeds.values():
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
                     self.replays.start(feed, agent_id, last, is_new=is_new)
 
     def subscribe(self, topic: bytes) -> list[TopicFeed]:
-        """Subscribe to a topic at every peer. Returns the feeds; ``answered`` is set when the peer has confirmed."""
+        """Subscribe to a topic at every peer, without waiting. Returns the subscriptions at the live peers."""
         feeds = [(peer, self._subscribe(peer, topic)) for peer in self.peers.values()]
         return [feed for peer, feed in feeds if not peer.is_away]
 
@@ -317,7 +317,7 @@ class Subscriptions:
     def unsubscribe_unused(self, topic: bytes) -> list[str]:
         """After the last agent here has left a group or a pattern, unsubscribe from what no agent receives any more.
 
-        Returns the peers that must learn of it, without those that are away.
+        Returns the live peers, which must be notified.
         """
         for peer in self.peers.values():
             peer_topic = peer.topic_for(topic)
@@ -346,7 +346,7 @@ class Subscriptions:
     # -- frames and control messages -----------------------------------------------------------------------------------
 
     def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
-        """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
+        """Process a frame from a peer's PUB socket or link. A large frame's payload arrives separately, as ``body``."""
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
@@ -472,7 +472,7 @@ class Subscriptions:
             return None
 
     def _forget_idle(self, peer: PeerSubscription) -> None:
-        """Evict idle feeds that only a wildcard needs. The publisher announces a group again when it next uses it."""
+        """Evict idle subscriptions that only a wildcard needs. Publishers announce a group again on its next use."""
         now = self._runtime.clock()
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         joined.update(self._observers.members.topics)
@@ -492,9 +492,9 @@ class Subscriptions:
     def _apply(
         self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
     ) -> None:
-        """Carry out the actions that a feed's state machine has returned, such as delivering a frame.
+        """Carry out the actions that a subscription's state machine has returned, such as delivering a frame.
 
-        ``expected`` is the feed's next message number before these actions. It is used to name lost messages.
+        ``expected`` is the next message number before these actions. It is used to identify lost messages.
         """
         for effect in effects:
             if isinstance(effect, Deliver):
@@ -544,7 +544,7 @@ class Subscriptions:
                     feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
-        """Give agents that want retained messages those that were published while the group was forbidden."""
+        """Request the retained messages published while the policy forbade the group, for agents that want them."""
         feed.was_forbidden = False
         for agent_id, last in self._members.retained_wanted(feed.topic).items():
             self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
@@ -556,7 +556,7 @@ class Subscriptions:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def report_later(self, feed: TopicFeed) -> None:
-        """Report this node's position to the feed's publisher soon."""
+        """Schedule an acknowledgement, which tells the publisher how far this node has got in a topic."""
         self.unreported[feed] = None
         if self._report_timer is None and not self._is_closed:
             self._report_timer = self._runtime.loop.call_later(REPORT_DELAY_S, self._report_all)
@@ -568,7 +568,7 @@ class Subscriptions:
         now = self._runtime.clock()
         for feed in unreported:
             if not feed.is_subscribed:
-                # The publisher would treat a position report as a new subscription.
+                # Send no acknowledgement, because the publisher would treat it as a new subscription.
                 continue
             if position := feed.subscriber.take_position():
                 self._send_control(feed, POSITION, position)
@@ -593,7 +593,8 @@ class Subscriptions:
 
 # An unconfirmed subscription is retried with this backoff.
 ASK_AGAIN: Final = Backoff(0.2, 2.0)
-# After this long, subscribe to broadcasts anyway: a peer with too many topics never confirms the groups.
+# A node subscribes to a peer's broadcasts once the peer has confirmed its group subscriptions, or after this timeout.
+# The timeout is needed because a peer with too many topics never confirms them.
 GROUPS_FIRST_S: Final = 1.0
 
 
@@ -608,8 +609,7 @@ class PeerSubscription:
     """The connection to the publish socket of one incarnation of a peer, made once the peer's address is known.
 
     A ZeroMQ subscription has no acknowledgement, so the publisher confirms each one over the link. Until then it is
-    repeated with exponential backoff. The feeds outlive the connection: after a reconnect they continue at their
-    positions.
+    repeated with exponential backoff. After a reconnect, each subscription continues where it stopped.
     """
 
     def __init__(
@@ -624,7 +624,7 @@ class PeerSubscription:
         supports_conflation: bool,
         supports_observers: bool,
     ) -> None:
-        """``received`` gets each frame. Feeds call ``report_later`` when handlers are done with messages."""
+        """``received`` gets each frame. ``report_later`` schedules the acknowledgement of handled messages."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.supports_conflation = supports_conflation
@@ -633,8 +633,8 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
-        # These fields serve the periodic search for idle feeds. ``idle`` has the candidates' positions at the last
-        # search, and the next search runs no earlier than ``idle_until``.
+        # Subscriptions that stay idle between two checks are evicted. ``idle`` maps each topic that was idle at the
+        # last check to its next expected message number. The next check runs no earlier than ``idle_until``.
         self.idle: dict[bytes, int | None] = {}
         self.idle_until = 0.0
         # A subscription request for each of these topics has been sent to the peer's current address.
@@ -753,9 +753,9 @@ class PeerSubscription:
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
-        """Return an event that the caller sets once the peer has received this node's observer requests.
+        """Return an event that the caller sets once the peer knows which groups local agents observe.
 
-        The subscription to broadcasts waits for the event, because it tells the peer that it may start publishing.
+        Until then, this node delays subscribing to broadcasts, which the peer takes as the signal to start publishing.
         """
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
@@ -883,7 +883,7 @@ class RetainedReplays:
         self._open: dict[RetainedReplay, None] = {}
 
     def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
-        """Request the last retained messages of the feed's publisher for an agent. Does nothing if ``last`` is 0.
+        """Request the last retained messages of one publisher for an agent. Does nothing if ``last`` is 0.
 
         With ``missed``, the agent gets only those with these numbers.
         """
@@ -905,7 +905,7 @@ class RetainedReplays:
             self._advance(replay, self._runtime.clock())
 
     def receive(self, feed: TopicFeed, data: memoryview) -> None:
-        """Process a page from the feed's publisher. Raises ``ProtocolViolation``."""
+        """Process a page of retained messages from a publisher. Raises ``ProtocolViolation``."""
         page = decode_retained(data)
         if page.incarnation != feed.incarnation:
             self._runtime.statistics.dropped_stale += 1
@@ -984,7 +984,10 @@ class RetainedReplay:
         self._deferred: dict[int, Batch] = {}
 
     def take_live(self, batch: Batch, first: int) -> int:
-        """Defer live messages, numbered from ``first``, until the replay is done. Returns how many are unhandled."""
+        """Hold back new messages, numbered from ``first``, until the agent has received the retained ones.
+
+        Returns how many messages of ``batch`` the agent has not handled yet.
+        """
         if self.done.is_set():
             self._end_at(first)
             return self._deliver(batch, first)
@@ -1023,7 +1026,7 @@ class RetainedReplay:
         self.machine.released(size)
 
     def ask(self, now: float) -> None:
-        """Ask the publisher for the next page, if that is due."""
+        """Ask the publisher for the next page of retained messages, if that is due."""
         wanted = self.machine.handle_timeout(now)
         if wanted is not None:
             kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
@@ -1052,7 +1055,7 @@ class RetainedReplay:
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Detach this replay from its feed, unless it must still mark messages from ``number`` on as retained."""
+        """Unregister this replay, unless the agent must still get message ``number`` marked as retained."""
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 

@@ -13,7 +13,7 @@ MAX_AGENTS: Final = 8
 
 
 class TopicMeter:
-    """Counts a topic's frames. A rate is the average over the last one to two periods, and needs no timer."""
+    """Measures a topic's message and byte rates, averaged over the last ``PERIOD_S`` to ``2 * PERIOD_S`` seconds."""
 
     __slots__ = ("_bytes", "_current", "_period_end", "_previous", "agents", "last_at", "messages")
 
@@ -22,7 +22,7 @@ class TopicMeter:
         self.agents: list[int] = []
         self.last_at = self._period_end = -inf
         self._bytes = 0
-        # Each tuple has the time, the message total and the byte total at the start of a period.
+        # These are (time, total messages, total bytes) at the start of the current and the previous averaging period.
         self._current = self._previous = (0.0, 0, 0)
 
     def add(self, now: float, messages: int, size: int, record_groups: Iterable[TopicRecordGroup]) -> None:
@@ -40,7 +40,7 @@ class TopicMeter:
                 del self.agents[:-MAX_AGENTS]
 
     def rates(self, now: float) -> tuple[float, float]:
-        """Messages and bytes per second. They are zero after two periods of silence."""
+        """Messages and bytes per second. They are zero after ``2 * PERIOD_S`` seconds without a message."""
         if now - self.last_at >= 2 * PERIOD_S:
             return 0.0, 0.0
         since, messages, size = self._previous

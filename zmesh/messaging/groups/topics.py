@@ -91,9 +91,9 @@ logger = logging.getLogger("zmesh.publish")
 MAX_PATTERNS_PER_NODE: Final = 1_000  # limits the cost of matching each new group against a peer's patterns
 # From this many topics per tick, batching their frames is cheaper than sending a packet for each.
 MANY_TOPICS: Final = 8
-# A frame that fills up with at least ``BURST_MESSAGES`` indicates a burst, so the next frame may be larger. Fewer
-# frames save CPU time, because each one wakes every subscriber. ``BURST_FRAMES`` of the larger frames fill the default
-# flow control window, and also the large shared memory slots.
+# If a full frame has at least ``BURST_MESSAGES`` messages, the next frame may be larger. That saves CPU time, because
+# each frame wakes every subscriber. The larger frames are sized so that ``BURST_FRAMES`` of them fit into the default
+# flow control window, and into the shared memory for large frames.
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
@@ -188,8 +188,8 @@ class PublishedTopic(SendQueue):
     """The sending side of one group, or of broadcasts. It numbers the messages, and sends them in batches.
 
     This is the I/O driver of ``TopicPublisher`` (``protocol/topics.py``), which holds each frame until all subscribers
-    have reported it. Each frame also goes to the local members, the retention and the conflation buffers. Publishing
-    waits when the slowest subscriber, or the slowest local agent, is a window behind.
+    have acknowledged it. Each frame also goes to local agents, the store of retained messages, and ``newest=True``
+    subscribers. Publishing waits when the slowest subscriber or local agent is a full flow control window behind.
     """
 
     __slots__ = (
@@ -372,7 +372,7 @@ class PublishedTopic(SendQueue):
     def send_sealed(
         self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int, encoding: Encoding
     ) -> int:
-        """Number a sealed message and send it alone, with options that mark it as sealed. Returns the number."""
+        """Send an end-to-end encrypted message in its own frame, which is marked as encrypted. Returns its number."""
         message_id = f"{self.receipt_prefix}{self._next:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)

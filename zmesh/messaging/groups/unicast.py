@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, Unic
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 from zmesh.messaging.runtime import NodeRuntime
 
-# Headers always have normal priority. Urgent records of a frame are read first, so an urgent header could overtake its
-# body.
+# A large payload must arrive before the header that describes it. Headers are therefore sent with normal priority: the
+# receiver reads a frame's urgent records first, so an urgent header could overtake its payload.
 NORMAL: Final = int(MessagePriority.NORMAL)
 HIGH: Final = int(MessagePriority.HIGH)
 # To detect a duplicate retransmission, it is enough to compare this many bytes after the topic prefix.
@@ -83,7 +83,7 @@ class UnicastChannel:
             link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
 
     async def send(self, link: Link, header: UnicastMessage, body: bytes, priority: int) -> int:
-        """Send a body as credit allows, then its header. Returns the last record's number. Raises ``PeerLost``."""
+        """Send a large payload and then its header. Returns the header's record number. Raises ``PeerLost``."""
         await link.send_large(Route(link, Kind.UNICAST, 0, 0, BODY, priority, 0), body)
         number = link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
         link.flush()
