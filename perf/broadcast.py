@@ -209,7 +209,7 @@ def _random_delays(rng: random.Random) -> list[Conditions]:
 
 
 PUBLISHERS: Final = 3
-# Each publisher first sends this many messages, during which its tree forms and shortens.
+# Each publisher first sends this many messages, during which its broadcast tree forms and shortens.
 WARM_UP: Final = 10
 CRASH_SHARE: Final = 0.8
 WATCH_S: Final = 15.0
@@ -230,7 +230,7 @@ Case = Callable[[int, int, float], Measured]
 
 
 def steady(nodes: int, seed: int, scale: float) -> Measured:
-    """Measure broadcasts after the trees have formed."""
+    """Measure broadcasts after the broadcast trees have formed."""
     mesh = TreeMesh(nodes, seed)
     mesh.grow(3.0)
     publishers = mesh.random.sample(mesh.names, PUBLISHERS)
@@ -270,7 +270,7 @@ def _publish_in_turn(mesh: TreeMesh, publishers: list[str], rounds: int) -> int:
 
 
 def crash(nodes: int, seed: int, _scale: float) -> Measured:
-    """Kill most nodes at once. They stay on the membership rings, so the trees have to repair themselves."""
+    """Kill most nodes at once, but keep them listed as members, so that the broadcast trees must repair themselves."""
     mesh = TreeMesh(nodes, seed)
     mesh.grow(3.0)
     victims = mesh.random.sample(mesh.names, int(CRASH_SHARE * nodes))

@@ -25,7 +25,7 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh role. The late import saves half a second in each of the other libraries' processes."""
+    """Run a zmesh child process. Importing zmesh only here saves half a second in each other library's process."""
     from harness import mesh
 
     mesh.ROLES[job.role](channel, job)

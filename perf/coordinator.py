@@ -162,7 +162,7 @@ def look_up(channel: Channel, job: Job) -> None:
                 await network.registry.wait_for_agent(number + 1)
             channel.tell(joined=1)
             payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
-            # Requests by id must visit the nodes in as irregular an order as requests by key.
+            # For a fair comparison, requests by id also go to the nodes in a pseudorandom order.
             ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
 
             async def by_id(first: int) -> None:

@@ -30,7 +30,7 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh role. The late import keeps zmesh from slowing the other systems' garbage collection."""
+    """Run a zmesh child process. Importing zmesh only here keeps it from slowing other systems' garbage collection."""
     from harness import functions_ours
 
     functions_ours.ROLES[job.role](channel, job)

@@ -81,7 +81,7 @@ GOALS: Final = (
 
 
 def serve_zmesh(channel: Channel, job: Job) -> None:
-    """Run a node with a gateway. In the group case, publish when the script says so."""
+    """Run a node with a gateway. In the case ``group/1000``, publish when the script says so."""
     run_on_loop(job.loop, _serve_zmesh(channel, job))
 
 
@@ -171,7 +171,7 @@ class Client:
         assert b" 101 " in self.socket.recv(4096)
         self._rest = b""
         self.requests = 0
-        self.received = 0  # operations that need an acknowledgement
+        self.received = 0  # messages from the gateway that need an acknowledgement
         self.published = 0
         self._reported = 0
         self.socket.sendall(frame(json.dumps({"op": "hello", "token": token})))
@@ -299,7 +299,7 @@ def subscribe(channel: Channel, job: Job) -> None:
         for client in clients.values():
             client.socket.sendall(frame('{"op":"join","id":1,"group":"news"}'))
             client.read()
-            # The reply to the join also counts toward acknowledgements.
+            # The reply to the join request is the first message that the client has to acknowledge.
             client.received = 1
         reading = dict(list(clients.items())[STALLED_CLIENTS:])
         poll, wanted = _poll(reading.values()), len(reading) * job.count

@@ -51,7 +51,7 @@ class Result(NamedTuple):
     # These are the wall time and the CPU time of all processes until the node, or its last worker, serves.
     start_s: float
     start_cpu_s: float
-    # This covers the single node or the supervisor, including its store process or fork server.
+    # This is the main ``zmesh-node`` process and its helper processes, without the workers.
     node_ms: float
     worker_ms: float  # the mean of the workers
     worst_worker_ms: float

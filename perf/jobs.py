@@ -39,7 +39,7 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh role. The late import keeps zmesh out of the other systems' processes."""
+    """Run a zmesh child process. zmesh is imported only here, to keep it out of the other systems' processes."""
     from harness import jobs_ours
 
     jobs_ours.ROLES[job.role](channel, job)

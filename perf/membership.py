@@ -55,14 +55,14 @@ LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 
 
 class UnfetchedRecords(RecordStore):
-    """A record store that fetches nothing, because the benchmark measures only the gossip of record hashes."""
+    """Fetches no membership records, because the benchmark measures only the gossip of their hashes."""
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Ignore the changes."""
 
 
 class GossipOnly(Membership):
-    """The membership state machine, without fetching node records."""
+    """The membership state machine, which here does not fetch the nodes' membership records."""
 
     records_type = UnfetchedRecords
 
@@ -156,8 +156,8 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 # -- the baseline: plain SWIM ------------------------------------------------------------------------------------------
 
-# One accusation removes a node, unless the node refutes it in time. There is no second observer, no port probe, and no
-# allowance for the observer's own slowness. The timers are the same as in zmesh.
+# In plain SWIM, a node is removed when a single peer suspects it, unless it refutes the suspicion in time. That peer
+# needs no confirmation, does not probe the node's port, and ignores its own slowness. The timers are those of zmesh.
 
 
 class _PlainDetector(FailureDetector):
@@ -329,7 +329,7 @@ def _judge_removals(simulation: SimulatedMesh, bad: list[str], since: float) -> 
 
 
 def liars(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
-    """Measure the effect of two nodes that send accusations of all others to the view's leaders every 5 s."""
+    """Measure the effect of two nodes that falsely report all other nodes as failed, every 5 s."""
     simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
     seconds = 20.0 * scale
     start = simulation.bytes_sent()

@@ -122,7 +122,7 @@ def new_record_group() -> RecordGroup:
 
 
 class HotPath:
-    """The objects the stages work on."""
+    """The zmesh objects whose send and receive steps are timed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
@@ -141,7 +141,7 @@ class HotPath:
         )
         sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
         requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
-        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)  # as in a tight loop
+        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)  # batch sends, as in a busy sender
         messenger = cast("Any", SimpleNamespace(durable=None, **sending, **requesting))
         mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)
         self.agent = Agent(messenger, mailbox, (), {})
@@ -182,7 +182,7 @@ class HotPath:
         decode_frame(self.data)
 
     def accept(self) -> None:
-        """Check a frame's number, grant its credit again, and make the acknowledgement."""
+        """Check a frame's sequence number, return its credit, and create an acknowledgement if one is due."""
         now, size, session = time.monotonic(), len(self.data), self.receiving
         session.receive(now, session.expected, BATCH, size)
         session.consumed(now, size)
@@ -260,7 +260,7 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
             started = time.perf_counter_ns()
             router.recv(zmq.NOBLOCK)
             part = router.recv(zmq.NOBLOCK, copy=False)
-            part.get("Peer-Address")  # stands in for User-Id, which only ZAP sets
+            part.get("Peer-Address")  # A real node reads User-Id, which exists only with ZAP authentication.
             router.getsockopt(zmq.EVENTS)
             receiving_ns.append(time.perf_counter_ns() - started)
         yield "sender", "zmq send", undisturbed(sending_ns)

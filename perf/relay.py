@@ -161,7 +161,7 @@ def laptop_is_frozen(frozen_s: float, internet: Internet, mesh: Residents) -> fl
 
 
 def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents, offline_s: float = 0.0) -> float:
-    """Move the laptop between networks. "lan" is the server's network, where the desk can reach it directly."""
+    """Move the laptop from the network ``before`` to ``after``. "lan" has no NAT, and any other network has one."""
     mesh.start("server", internet.machine())
     routers = [None if place == "lan" else internet.router() for place in (before, after)]
     laptop, desk = mesh.start("laptop", internet.machine(routers[0])), behind_nat(internet, mesh, "desk")

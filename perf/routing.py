@@ -50,7 +50,7 @@ BY_ID = "by-id"
 HEDGED = "round-robin,hedged"
 WORK = "work"
 DEADLINE_S = 10.0
-# These are the handlers' durations in the tail case, where agent 1 is slow.
+# These are the handlers' durations in the case ``tail/16``, where agent 1 is slow.
 USUAL_S, SLOW_S = 0.005, 0.2
 HEDGE_AFTER_S = 0.03
 
@@ -84,7 +84,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run eight echo agents. They delay their replies if ``job.number`` is set, as in the tail case."""
+    """Run eight echo agents. They delay their replies if ``job.number`` is set, as in the case ``tail/16``."""
 
     async def answer(message: zmesh.AgentMessage) -> bytes:
         return message.payload

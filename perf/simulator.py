@@ -70,7 +70,7 @@ def measure_engine(hosts: int, simulated_s: float) -> Measured:
 
 
 def measure_seeds(subject: str, seeds: int) -> Measured:
-    """Measure complete trials of one subject."""
+    """Measure the speed of the simulated test that ``subject`` names, by running it with ``seeds`` random seeds."""
     subject_class = resolve(subject)
     scenarios = [draw_scenario(subject_class.settings, seed) for seed in range(seeds)]
     started = time.process_time()

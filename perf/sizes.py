@@ -30,7 +30,7 @@ from harness.runner import (
 )
 
 KIB = 1024
-# 20 KiB is included because payloads above 16 KiB are sent as attachments.
+# 20 KiB is included because zmesh encodes payloads above 16 KiB differently.
 SIZES = (KIB, 4 * KIB, 16 * KIB, 20 * KIB, 64 * KIB, 256 * KIB, 1024 * KIB)
 # zmesh is measured on all transports of a kind, and Zenoh only on the first.
 TRANSPORTS = {"encrypted": (TLS, CURVE), "plain": (UNIX,)}

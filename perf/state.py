@@ -256,7 +256,7 @@ PROFILE_LINES = 30
 
 
 def profile_writes(job: Job) -> None:
-    """Print each process's CPU time to standard error, first without cProfile, and then for new nodes with it."""
+    """Run the writes without cProfile and then with it, and print each process's CPU time to standard error."""
     for is_profiled in (0, 1):
         with Group.of(replace(job, pattern=OUTSIDE, subscribers=is_profiled)) as group:
             asking = group.asking()

@@ -313,7 +313,10 @@ class HistoryChecker:
     # -- locks ---------------------------------------------------------------------------------------------------------
 
     def holdings(self) -> tuple[int, int, int]:
-        """Count the lock's acquisitions, the overlaps in time or token, and the holders that were fenced off."""
+        """Return the numbers of lock acquisitions, of conflicts, and of holders whose fencing token was rejected.
+
+        A conflict is an acquisition that reuses a token, or begins while an earlier holder still relies on the lock.
+        """
         held = sorted((call for call in self.calls if call.name == "hold"), key=lambda call: call.arguments[1])
         twice = 0
         relied_until = -inf
@@ -325,7 +328,7 @@ class HistoryChecker:
         return len(held), twice, sum(call.result == "refused" for call in held)
 
     def guarded(self) -> tuple[int, int]:
-        """Return the number of writes to the fenced counter, and how many of them missed the previous write."""
+        """Return the number of writes to the fenced counter, and how many did not increase it by exactly one."""
         before, writes, lost = 0, 0, 0
         for step in self._guarded:
             if step.is_write:

@@ -72,7 +72,7 @@ def opened(kind: int) -> Iterator[RawSocket]:
 
 
 def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
-    """Bind on the job's transport, and report the address and a new CURVE public key to the script."""
+    """Bind on ``job.transport``, and report the address and a new CURVE public key to the script."""
     public, secret = zmq.curve_keypair()
     if job.transport == CURVE:
         socket.curve_server = True
@@ -82,7 +82,7 @@ def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
 
 
 def connect(socket: RawSocket, job: Job) -> None:
-    """Connect to the other side, with a new key pair if the transport is CURVE."""
+    """Connect to the other process, with a new key pair if the transport is CURVE."""
     if job.transport == CURVE:
         socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
         socket.curve_serverkey = job.server_key.encode()

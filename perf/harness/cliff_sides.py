@@ -1,4 +1,4 @@
-"""The rows of ``cliffs.py``, and the sender and receiver that run them through the public API."""
+"""The workloads of ``cliffs.py``, and the sender and receiver that run them through the public API."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ METER, PLAIN, COROUTINE, AWAITING, READER, BURST, TRICKLE, ONE_ITEM, LISTENER, W
 EIGHT, WORKERS = 100, 200
 SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # the sender's agent ids
 
-# A setup cannot be undone, so each setup gets its own pair of processes. It is passed in ``Job.pattern``.
+# ``Job.pattern`` selects one of these setups for the nodes. A running node cannot switch to another setup, so each
+# setup gets its own pair of processes.
 DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
 UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
 TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
@@ -144,13 +145,13 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 # -- the sender's work -------------------------------------------------------------------------------------------------
 
-# Rows with a tight goal have their own loop with explicit options, because unpacking ``**options`` costs as much as a
-# send.
+# Unpacking ``**options`` costs as much as a send. Workloads that allow little overhead therefore each have their own
+# function, which passes the options explicitly.
 
 
 @dataclass
 class Sender:
-    """The node, the agent and the keyed-agent client that the rows use for sending."""
+    """The node, the agent and the keyed-agent client with which the workloads send."""
 
     network: zmesh.AgentNetwork
     agent: zmesh.Agent
@@ -280,7 +281,7 @@ async def _request_in_session(sender: Sender, count: int, choice: Choice) -> Non
 
 
 async def _request_by_key(sender: Sender, count: int) -> None:
-    first = id(asyncio.current_task()) // 16  # each task begins with another key
+    first = id(asyncio.current_task()) // 16  # each task starts at a different key
     for number in range(first, first + count):
         await sender.keyed.request(KEYS[number % len(KEYS)], PAYLOAD)
 

@@ -263,7 +263,8 @@ def measured_cases(report: Mapping[str, Any]) -> list[Case]:
 def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[Standing]:
     """Return a case's encrypted or unencrypted contenders, the fastest first."""
     by_name = {(row["variant"], row["metric"]): row for row in rows}
-    # Only message rates have a stored ratio. With equal message sizes, the ratio of megabytes is the same.
+    # Ratios are stored only for messages per second. They also apply to megabytes per second, because all systems send
+    # messages of the same size.
     ratio = f"{case.metric.replace('megabytes', 'messages')}_ratio"
     found = []
     for (variant, metric), row in by_name.items():

@@ -55,16 +55,16 @@ def new_address(job: Job) -> str:
 
 
 class Adapter(ABC):
-    """One side's connection through another messaging library.
+    """One process's connection through another messaging library.
 
-    ``job.address`` is the port or Unix socket path of the server or the peer. If it is empty, this side listens.
+    ``job.address`` is the port or Unix socket path of the server or the peer. If it is empty, this process listens.
     ``job.server_key`` is the file with the TLS certificate and key. An adapter has a single endpoint, so its traffic
     cannot use the wrong transport.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.address = job.address  # announced to the other side
+        self.address = job.address  # announced to the other process
 
     @abstractmethod
     async def open(self) -> None:
@@ -377,7 +377,7 @@ class Pynng(Adapter):
 # -- Redis: publish and subscribe through a redis-server, with pipelines -----------------------------------------------
 
 # Redis has no request-reply pattern, so requests are published to one channel and replies to another. With concurrent
-# requests, each side sends its accumulated messages in one pipeline.
+# requests, each process sends its accumulated messages in one pipeline.
 
 PIPELINE_BYTES = 64 * 1024
 PIPELINE_MESSAGES = 500
@@ -560,7 +560,7 @@ Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Turn a coroutine function that takes an open adapter into a role."""
+    """Wrap ``main`` as the entry point of a child process, which opens an ``Adapter`` and passes it to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -615,7 +615,7 @@ class Count:
 
 
 def announce(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Report the address that the other side should connect to."""
+    """Report the address that the other process should connect to."""
     channel.tell(address=adapter.address, server_key=job.server_key)
 
 

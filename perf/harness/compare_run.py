@@ -248,7 +248,7 @@ def contenders(case: Case, packages: list[str], scale: float, loop: str, identit
 
 
 def _job(case: Case, key: str, count: int, loop: str) -> Job:
-    """Return the parameters that both sides share."""
+    """Return the parameters that both processes share."""
     pattern = "push-pull" if key.startswith("pyzmq") else key
     job = Job("", count, case.size, case.warmup, loop=loop, pattern=pattern)
     if case.kind == "requests":

@@ -78,7 +78,7 @@ class DeliveryChecker:
         self.doubled = self.out_of_order = self.again = 0
 
     def read(self) -> None:
-        """Read the entries that were added since the last call."""
+        """Read the numbers of the messages that were accepted or handled since the last call."""
         self._read_accepted()
         with closing(sqlite3.connect(self._database)) as connection:
             while numbers := self._rows(connection, "handled"):

@@ -1,4 +1,4 @@
-"""The zmesh sides of ``perf/functions.py``, through the public API and with its defaults."""
+"""The zmesh processes of ``perf/functions.py``, through the public API and with its defaults."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 # -- the overhead over untyped requests --------------------------------------------------------------------------------
 
-ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving side
+ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving process
 AGENTS = 4  # agents that serve the same function name
 BURSTS = 5  # bursts per kind of call and run
 ONE, MANY, LARGE = "cost/1", "cost/500", "cost/1MiB"
@@ -198,7 +198,7 @@ def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.Blockin
 
 @side
 async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Report the cost of each kind of call in the case ``job.pattern``. The blocking client joins on its first call."""
+    """Report the CPU time of each kind of call in the case that ``job.pattern`` names."""
     agent = await network.register_agent()
     await network.registry.wait_for_agent(METER, timeout_s=START_S)
 

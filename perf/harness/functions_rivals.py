@@ -75,7 +75,7 @@ async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
 
 
 def _web(module: str) -> Any:
-    """Import from FastAPI's download directory, whose matching versions take precedence over the project's."""
+    """Import a module, preferring the packages that were downloaded with FastAPI to the installed versions."""
     if (directory := str(SERVERS / "fastapi")) not in sys.path:
         sys.path.insert(0, directory)
     return importlib.import_module(module)
@@ -223,7 +223,7 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
     )
     server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(THREADS))
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Texts", {"Shorten": handler}),))
-    # Generated code also registers each handler in both ways.
+    # Register the handler with both methods, as the code that protoc generates does.
     server.add_registered_method_handlers("Texts", {"Shorten": handler})
     address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
     if is_async:

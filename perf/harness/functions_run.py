@@ -54,7 +54,7 @@ def _versions_in(directory: str, *names: str) -> str:
 
 
 def _start(stack: ExitStack, first: Job, *others: Job) -> Process:
-    """Start sides in one home directory, each after the previous side is ready. Return the last process."""
+    """Start processes in one home directory, each after the previous one is ready. Return the last process."""
     home = stack.enter_context(TemporaryDirectory(prefix="zmesh-perf-"))
     last = stack.enter_context(Process(first.at_home(home)))
     for job in others:

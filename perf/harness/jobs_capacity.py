@@ -35,7 +35,7 @@ STORED_JOB_BYTES = 400_000
 EMITTING_JOBS = 100
 TOKENS_PER_JOB = 500
 IDLE_SAMPLE_S = 1.5
-# After the last job has returned, its result is still being stored.
+# This pause after the last job has returned gives its result time to be stored.
 SETTLE_S = 0.5
 POLL_S = 0.05
 
@@ -92,7 +92,7 @@ def _idle_per_second(scale: float) -> Usage:
 
 @contextmanager
 def _measurement() -> Iterator[ExitStack]:
-    """Create the file of end times, and yield the stack that stops the measurement's processes."""
+    """Create the file in which jobs log their end times, and yield an exit stack for the measurement's processes."""
     with ExitStack() as stack:
         path = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")), "end-times")
         path.touch()
@@ -191,7 +191,10 @@ def measure_copies(loop: str, scale: float) -> Measured:
 
 
 def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:
-    """Queue short jobs on three voters, and return the dispatcher and a second worker. Neither has a replica."""
+    """Start three Raft voters, queue short jobs, and start two workers that have no Raft replica.
+
+    Return both workers. The first is also the dispatcher.
+    """
     nodes = Nodes(stack, loop, 3, 1, CURVE)
     order(nodes.all[-1], f"queue_tasks one_slot {jobs} {POLL_S} 100")
     for _ in range(2):
@@ -212,7 +215,10 @@ def measure_queue_memory(loop: str, scale: float) -> Measured:
 
 
 def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
-    """Return the longest pause after the kill, since the very next job may have been dispatched before it."""
+    """Kill the dispatcher, and return the longest pause between the next job completions.
+
+    The outage is not always the first pause, because a job that was dispatched before the kill can still finish.
+    """
     with _measurement() as stack:
         dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))
         ended = len(end_times())

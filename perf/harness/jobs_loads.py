@@ -43,8 +43,8 @@ async def spawn_load(spawn: Spawn, load: str, jobs: int, workers: int) -> None:
     """Spawn the jobs of one load.
 
     - ``burst``: empty jobs, all at once, for a function with default settings.
-    - ``backlog``: each worker has one slot, and all workers are busy.
-    - ``trickle``: each worker has one slot, and half of the workers are busy.
+    - ``backlog``: each worker runs one job at a time, and all workers are busy.
+    - ``trickle``: each worker runs one job at a time, and half of the workers are busy.
     - ``limited``: empty jobs, all at once, for a function with a rate limit.
     """
     if load == "trickle":

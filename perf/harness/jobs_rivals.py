@@ -63,7 +63,7 @@ def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
 
 
 def _module(name: str) -> Any:
-    """Import a system from its download directory, whose matching versions take precedence over the project's."""
+    """Import a system, preferring the packages that were downloaded with it to the installed versions."""
     sys.path.insert(0, str(SERVERS / name))
     return importlib.import_module(name)
 

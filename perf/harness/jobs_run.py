@@ -184,7 +184,7 @@ def measure_delayed(loop: str, scale: float) -> Measured:
             order(worker, f"queue_delayed {due} 1")
             order(worker, "drain")
             per_job_us = (nodes.cpu_us() - before_us) / due
-            # Let any running snapshot finish.
+            # Let any running Raft snapshot finish.
             time.sleep(IDLE_S * scale)
             before_us = nodes.cpu_us()
             time.sleep(IDLE_S * scale)

@@ -36,7 +36,7 @@ from harness.runner import (
     run_on_loop,
 )
 
-# These are the agent ids of the listening side and the connecting side. Subscribers count up from ``CONNECTING``.
+# These are the agent ids in the listening and the connecting process. Subscribers' ids start at ``CONNECTING``.
 LISTENING = 1
 CONNECTING = 2
 DEADLINE_S = 10.0
@@ -55,7 +55,7 @@ Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Turn a coroutine function that takes a joined network into a role."""
+    """Wrap ``main`` as the entry point of a child process, which starts a node and passes it to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -65,7 +65,7 @@ def side(main: Side) -> Role:
 
 
 def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
-    """Return default settings on loopback, but disable the transports that a node would prefer to the job's."""
+    """Return default settings on loopback, but disable any transport that a node would prefer to ``job.transport``."""
     return zmesh.NetworkConfig(
         mesh="perf",
         node_id=node_id,
@@ -85,8 +85,8 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
 
 # -- checking the transport --------------------------------------------------------------------------------------------
 
-# The kernel counts the bytes of each TCP connection, so the check adds nothing to the measured time. Any further bytes
-# that the node counted used Unix sockets, or connections that have since closed.
+# To check which transport a run used, ``timed`` reads the kernel's byte counters of the open TCP connections. If the
+# node counted more bytes than the kernel, the rest went over Unix sockets, or over connections that are now closed.
 
 # These are offsets from a node's first port. The control plane uses the offsets 0 and 1.
 DATA_PORT, PUBLISH_PORT = 2, 3
@@ -229,12 +229,12 @@ class Tally:
 
 
 def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
-    """Tell the script where this side listens."""
+    """Tell the script where this process listens."""
     channel.tell(address=network.info().addresses[0])
 
 
 def policy_of(rules: int) -> bytes:
-    """Return a policy with ``rules`` rules, the last of which lets both sides send to each other."""
+    """Return a policy with ``rules`` rules, the last of which lets both processes send to each other."""
     others = "".join(f'[team-{n}]\nroles = ["team-{n}"]\nmay.publish-to = ["team.{n}.>"]\n' for n in range(1, rules))
     return f'{others}[sides]\nnodes = ["listening", "side-0"]\nmay.send-to = ["sides"]\n'.encode()
 

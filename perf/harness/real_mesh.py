@@ -46,8 +46,8 @@ class HostedNode:
     """A control plane, and the membership events that it has reported."""
 
     def __init__(self, identity: Identity, timings: Timings, seed: int) -> None:
-        self.known: set[str] = set()  # the members whose records have arrived
-        self.told_at = 0.0  # when the latest of those records arrived
+        self.known: set[str] = set()  # the members whose membership records have arrived
+        self.told_at = 0.0  # when the latest membership record arrived
         self.deaths: dict[str, float] = {}
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.plane = ControlPlane(
@@ -119,7 +119,7 @@ class Hosting:
         return {"began_at": began, "started_at": time.monotonic(), "ports": ports}
 
     def agree(self, count: int, timeout_s: float) -> dict[str, Any]:
-        """Wait until every node has ``count`` members in its view, and has received their records."""
+        """Wait until every node has ``count`` members in its view, and has received their membership records."""
         deadline = time.monotonic() + timeout_s
         viewed_at = None
         while time.monotonic() < deadline:
@@ -309,7 +309,7 @@ class RealMesh:
         return [host.hear(self._deadline) for host in hosts]
 
     def start(self, group: int) -> None:
-        """Start the nodes of ``group`` processes at a time, and wait for the seed to know them before continuing."""
+        """Start the nodes in batches of ``group`` processes. After each batch, wait until the seed node knows them."""
         first, *others = self.hosts
         answer = self.all("start", [first], count=1, seeds=[], seed=0)[0]
         self.began_at = answer["began_at"]
@@ -326,7 +326,7 @@ class RealMesh:
                 self.all("agree", [first], count=known, timeout_s=GROUP_S)
 
     def agree(self) -> dict[str, Any]:
-        """Wait until all nodes have the same view, and know every member."""
+        """Wait until all nodes have the same membership view, and know every member."""
         answers = self.all("agree", count=self.nodes, timeout_s=self._deadline - time.monotonic() - SPARE_S)
         views = {tuple(view) for answer in answers for view in answer["views"]}
         if len(views) != 1 or any(answer["known"] != [self.nodes] for answer in answers):
@@ -382,7 +382,7 @@ def _connections() -> int:
 
 
 def real_join(nodes: int, preset: str) -> Measured:
-    """Measure convergence when all nodes start at once with one seed."""
+    """Measure convergence when all nodes start at once with one seed node."""
     with mesh(nodes, preset) as real:
         before = real.usage()
         real.start(len(real.hosts))

@@ -263,7 +263,10 @@ def _timed(channel: Channel, job: Job, send: Callable[[int], int]) -> None:
 
 
 class _Pipeline:
-    """Pipelines one command on a connection. It counts replies by the marker ``end``, which each has ``ends`` times."""
+    """Sends the command ``one`` repeatedly on a connection, with up to ``in_flight`` commands unanswered.
+
+    Replies are counted without parsing: each reply contains the byte string ``end`` exactly ``ends`` times.
+    """
 
     def __init__(self, peer: socket.socket, one: bytes, in_flight: int, end: bytes, ends: int = 1) -> None:
         self.peer = peer

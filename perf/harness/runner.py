@@ -61,7 +61,7 @@ class SideFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The parameters of one side of one run. This class is unrelated to ``zmesh.Job``."""
+    """The parameters of one child process of one run. This class is unrelated to ``zmesh.Job``."""
 
     role: str
     count: int  # messages or requests that are measured
@@ -71,13 +71,13 @@ class Job:
     in_flight: int = 1  # requests open at a time
     subscribers: int = 0
     rules: int = 0  # size of the access policy, or 0 for no policy
-    number: int = 0  # the index among sides with the same role
-    pattern: str = ""  # a variant, whose meaning depends on the role
+    number: int = 0  # the index among the processes with the same ``role``
+    pattern: str = ""  # selects a variation of the function that ``role`` names
     transport: str = UNIX
-    loop: str = ""  # "uvloop", "asyncio", or "" for a side without an event loop
-    home: str = ""  # the home directory that the zmesh sides share
+    loop: str = ""  # "uvloop", "asyncio", or "" for a process without an event loop
+    home: str = ""  # the home directory that the zmesh processes share
     listen: str = "tcp://127.0.0.1:0"
-    address: str = ""  # where the other side listens
+    address: str = ""  # where the other process listens
     server_key: str = ""
     duration_s: float = 0.0  # the sender stops after this long, even before ``count``; 0 for no limit
 
@@ -113,7 +113,10 @@ class Job:
 
 
 class Channel:
-    """A side's connection to its script. It takes over standard output, and redirects prints to standard error."""
+    """A child process's connection to the benchmark script.
+
+    Reports are sent on standard output, so ``print`` is redirected to standard error.
+    """
 
     def __init__(self) -> None:
         self._out = os.fdopen(os.dup(1), "w", buffering=1)
@@ -140,11 +143,11 @@ class Channel:
         await asyncio.get_running_loop().run_in_executor(None, self.wait)
 
     async def next_command(self) -> str:
-        """Return the script's next command, or "" when the script ends this side."""
+        """Return the script's next command, or "" when the script ends this process."""
         return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
 
     async def until_ended(self) -> None:
-        """Wait until the script ends this side. Other sides may need its acknowledgements until then."""
+        """Wait until the script stops this process. Other processes may need its acknowledgements until then."""
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
@@ -152,7 +155,7 @@ Role = Callable[[Channel, Job], None]
 
 
 class _ForkedSide:
-    """A side in a forked copy of the script, with the part of ``subprocess.Popen`` that ``Process`` uses."""
+    """A forked child process, with the part of the ``subprocess.Popen`` interface that ``Process`` uses."""
 
     def __init__(self, role: Role, job: Job) -> None:
         child_input, stdin = os.pipe()
@@ -162,7 +165,7 @@ class _ForkedSide:
         _script_ends.update((self.stdin, self.stdout))
 
         def play() -> None:
-            # A side sees the end of its input only if the script has the last copy of the pipe.
+            # Close the inherited copies of the script's pipes. While a copy is open, the pipe's reader gets no EOF.
             for pipe in _script_ends:
                 pipe.close()
             signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -199,12 +202,15 @@ _script_ends: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
 @contextlib.contextmanager
 def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]:
-    """Import ``modules`` once, and fork the sides with these roles. Starting Python takes longer than a short run."""
+    """Import ``modules``, and within the block, start the child processes for ``roles`` by forking.
+
+    Starting a new Python interpreter would take longer than a short run.
+    """
     for module in modules:
         with contextlib.suppress(ImportError):
             importlib.import_module(module)
     _forked_roles.update(roles)
-    # Otherwise, the first garbage collection of each side would copy the script's whole heap.
+    # Without this, garbage collection in a forked child would write to the shared memory pages, and so copy them.
     gc.freeze()
     try:
         yield
@@ -214,10 +220,13 @@ def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]
 
 
 class Process:
-    """The script's handle to one side. On exit, it closes the side's input, and kills a side that lingers."""
+    """The script's handle to a child process.
+
+    Leaving the ``with`` block closes the child's standard input, and kills the child if it does not exit.
+    """
 
     def __init__(self, job: Job, inside: Sequence[str] = ()) -> None:
-        """Start the side. ``inside`` is a command prefix, such as ``ip netns exec NAME``."""
+        """Start the child process. ``inside`` is a command prefix, such as ``ip netns exec NAME``."""
         self._role = job.role
         self._buffer = b""
         self._child: subprocess.Popen[bytes] | _ForkedSide
@@ -232,7 +241,7 @@ class Process:
         )
 
     def ask(self, timeout_s: float = START_S) -> dict[str, Any]:
-        """Return the side's next report. Raises ``SideFailed`` if the side exits or times out."""
+        """Return the child process's next report. Raises ``SideFailed`` if the child process exits or times out."""
         output = self._child.stdout
         assert output is not None
         deadline = time.monotonic() + timeout_s
@@ -248,7 +257,7 @@ class Process:
         return values
 
     def tell(self, command: str = "go") -> None:
-        """Send a command to the side. By default, it lets a waiting side continue."""
+        """Send a command to the child process. By default, it lets a waiting child process continue."""
         assert self._child.stdin is not None
         try:
             self._child.stdin.write(f"{command}\n".encode())
@@ -264,11 +273,11 @@ class Process:
         return self._child.poll() is None
 
     def signal(self, number: int) -> None:
-        """Send a signal to the side, unless it has exited."""
+        """Send a signal to the child process, unless it has exited."""
         self._child.send_signal(number)
 
     def kill(self) -> None:
-        """Kill the side, and wait for it to exit."""
+        """Kill the child process, and wait for it to exit."""
         self._child.kill()
         self._child.wait()
 
@@ -306,7 +315,7 @@ class Stopwatch:
 
 
 def run_script(main: Callable[[list[str]], int]) -> NoReturn:
-    """Run a script's ``main`` and exit. A failed side has printed its own traceback, so none is added here."""
+    """Run a script's ``main`` and exit. Print no traceback for a failed child process, which prints its own."""
     try:
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
@@ -497,7 +506,7 @@ class Contender:
     system: str
     variant: str
     measure: Callable[[], Measured] = field(compare=False)
-    loop: str = ""  # the event loop in the variant, "" for none
+    loop: str = ""  # the name of the event loop, or "" for none
     transport: str = ""  # may be empty if all contenders use the same transport
     is_detail: bool = False  # a baseline that the short table of ``Summary`` leaves out
 
@@ -516,11 +525,12 @@ class Goal:
 
     case: str
     metric: str
-    # This is a prefix of the baseline's variant. If it is empty, the goal applies to zmesh's own result.
+    # This selects the baselines whose ``Contender.variant`` starts with it. If it is empty, the goal applies to zmesh's
+    # own result instead of a ratio.
     against: str
     at_least: float | None = None
     at_most: float | None = None
-    # The goal applies only to the zmesh variants with this prefix.
+    # The goal applies only to the zmesh configurations whose ``Contender.variant`` starts with this string.
     ours: str = ""
 
     def judge(self, row: Row) -> str:

@@ -101,11 +101,11 @@ def _calls_of(path: Path) -> Iterator[RecordedCall]:
 
 # -- a counter that is protected by a lock and its fencing tokens ------------------------------------------------------
 
-# The counter rejects any token older than the newest that it has seen. The lock's holder reads the counter, and then
-# writes that value plus one. Two simultaneous holders would write the same value, whereas a rejected write has no
-# effect.
+# A shared counter tests the lock. The lock's holder reads the counter, and then writes that value plus one, so two
+# simultaneous holders would write the same value. The counter rejects any fencing token that is older than the newest
+# that it has seen.
 
-AGAIN_S: Final = 0.002  # The file lock is polled, because its holder may be suspended.
+AGAIN_S: Final = 0.002  # pause between attempts to lock the file, which a suspended process may have locked
 _RECORD: Final = struct.Struct(">QQ?")
 
 
@@ -124,11 +124,11 @@ class FencedCounter:
         self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
 
     async def read(self, token: int) -> int | None:
-        """Return the counter's value, or None if the token is stale."""
+        """Return the counter's value, or None if the fencing token is stale."""
         return await self._step(token, None)
 
     async def write(self, token: int, number: int) -> int | None:
-        """Set and return the counter's value, or return None if the token is stale."""
+        """Set and return the counter's value, or return None if the fencing token is stale."""
         return await self._step(token, number)
 
     async def _step(self, token: int, number: int | None) -> int | None:
@@ -347,7 +347,7 @@ async def _serve(channel: Channel, job: Job) -> None:
 
 
 async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
-    """While this node leads a complete Raft group, write its name to ``path``, so that faults can target it."""
+    """While this node is the Raft leader and no voter is missing, write its name to ``path`` for fault injection."""
     while True:
         with suppress(zmesh.NetworkError):
             status = await network.state.strong_status(timeout_s=POLL_S)

@@ -31,7 +31,7 @@ VOTERS = 3
 # ``Job.pattern`` selects one of these locations for the clients.
 PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"
 POLL_S = 0.02
-# A voter counts as ready if it has fewer uncommitted entries than this.
+# A voter counts as ready if it has fewer uncommitted Raft log entries than this.
 MAX_UNCOMMITTED = 100
 TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
@@ -39,7 +39,7 @@ Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def node(main: Side) -> Role:
-    """Turn a coroutine function that takes a joined network into a role."""
+    """Wrap ``main`` as the entry point of a child process, which starts a node and passes it to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -102,7 +102,7 @@ async def hosts_clients(network: zmesh.AgentNetwork, job: Job) -> bool:
 
 @dataclass
 class Group:
-    """The node processes of one run: by default three voters, and a fourth process if the clients are outside."""
+    """The node processes of one run: by default three Raft voters, and optionally a fourth process for the clients."""
 
     job: Job
     processes: list[Process]
@@ -200,7 +200,7 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Report whether this node runs the clients, and wait for the signal to start, which only that node gets."""
+    """Report and return whether this node runs the clients. Return only when the script says to continue."""
     is_asking = await hosts_clients(network, job)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
@@ -291,7 +291,7 @@ async def write_continuously(network: zmesh.AgentNetwork, channel: Channel, job:
 SHARED_KEY, KEYS, LATER = "shared", "key/", "later/"
 # The pause between changes lets watchers see each change separately.
 BETWEEN_S = 0.005
-DIFFERING = 10  # keys that one side lacks
+DIFFERING = 10  # keys that the suspended node misses
 BATCH = 1000  # writes between two waits for the disk
 PUTS = 10  # writes per transaction when filling the Raft store
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -394,7 +394,7 @@ def _bytes(network: zmesh.AgentNetwork) -> int:
 
 @node
 async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Replicate the initial keys, and report when the keys that were written during the suspension have arrived."""
+    """Run the node that gets suspended. Report when it has the initial keys, and when it has the keys it missed."""
     await _until_there(network, KEYS, job.count)
     channel.tell(has=1)
     await _until_there(network, LATER, DIFFERING)

@@ -144,7 +144,11 @@ async def _serve(loop: str) -> None:
 
 
 def subscribe(channel: Channel, job: Job) -> None:
-    """Count published messages. A request with a marker gets the count up to that marker, once it has arrived."""
+    """Count published messages.
+
+    The publisher ends a run by publishing a unique marker, and then sends the same marker as a request. The reply is
+    the number of messages that arrived before the published marker, or empty if it has not arrived yet.
+    """
     received = 0
     counts: dict[bytes, bytes] = {}
 

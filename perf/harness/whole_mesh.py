@@ -28,7 +28,7 @@ from zmesh.node.real_environment import take_identity
 from zmesh.state.lazy_start import load_state
 
 TIMEOUT_S: Final = 600.0  # timeout of one command
-ENROLLED_AT_ONCE: Final = 4  # processes
+ENROLLED_AT_ONCE: Final = 4  # processes that obtain their nodes' certificates concurrently
 HEARD: Final = b"to all"
 
 Command = Callable[..., Awaitable[Any]]
@@ -64,7 +64,7 @@ async def found(host: Host, nodes: int) -> tuple[str, str]:
 
 
 async def enrol(host: Host, address: str, join: str) -> None:
-    """Give each node its keys and certificate, as its machine would have them from an earlier start."""
+    """Obtain each node's keys and certificate, without starting the node."""
     for number, config in host.configs.items():
         take_identity(config.with_changes(join=join)).release()
         host.configs[number] = config.with_changes(bootstrap=(address,))
