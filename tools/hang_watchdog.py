@@ -74,8 +74,8 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # Never interrupt code under pydevd, the debugger of VS Code and PyCharm. The control thread cannot check this
-        # once the loop is blocked, because a pydevd breakpoint stops all threads.
+        # Never interrupt code under pydevd, the debugger of VS Code and PyCharm. Decide that here, in advance: a pydevd
+        # breakpoint also stops the control thread, which normally decides.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False

@@ -64,7 +64,7 @@ class CommonSettings:
     def network_config(self) -> NetworkConfig:
         """Build the ``NetworkConfig`` for these settings. Raises ``ConfigurationError``."""
         # The environment variables have already been read. ``PLAIN_SETTINGS`` keeps ``NetworkConfig`` from reading them
-        # again, and applying a node's variables to a client.
+        # again. Otherwise, variables that are meant for a node would also apply to a client.
         names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
         own = {name: getattr(self, name) for name in names}
         return NetworkConfig(**PLAIN_SETTINGS | own)
@@ -88,7 +88,7 @@ class NodeSettings(CommonSettings):
     grace_period_s: float | None = None
     hang_timeout_s: float | None = None
     worker_memory_limit: int | None = None
-    # "" selects the defaults of ``NodeLog``, which differ between the node's own events and other records.
+    # "" selects the defaults of ``NodeLog``, which differ between the node's own events and other log messages.
     log_level: str = ""
     http: str | None = None
     http_certificate: str | None = None
@@ -133,7 +133,7 @@ class ClientSettings(CommonSettings):
     """The settings of ``zmesh``."""
 
     timeout: float = 10.0
-    # This is the address of this machine's nodes. A client listens on the same interface, but on free ports.
+    # This is the address on which this machine's nodes listen. ``zmesh`` uses only its host, and picks free ports.
     listen: str | None = None
 
     def network_config(self) -> NetworkConfig:

@@ -49,7 +49,7 @@ class HangMonitor:
     """Checks one worker's heartbeat periodically, from the supervisor process.
 
     At the hang timeout, a signal makes the worker dump its stacks and interrupt the blocking code. If the loop then
-    runs again, the worker is replaced gracefully. Otherwise its jobs are evicted, and it is killed.
+    runs again, the worker is replaced gracefully. Otherwise its jobs are released to other workers, and it is killed.
     """
 
     def __init__(self, network: AgentNetwork, worker: WorkerProcess, on_spared: Callable[[], None]) -> None:

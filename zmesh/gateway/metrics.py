@@ -125,12 +125,13 @@ class _Scrape(Collector):
 
 
 class MeshCollector(Collector):
-    """A collector of prometheus-client for one node, for a registry of your own::
+    """Exports one node's metrics through your own prometheus-client registry::
 
         prometheus_client.REGISTRY.register(MeshCollector(network))
 
     Create it in the network's event loop. Any thread may collect from it. It has no metrics while the network is not
-    joined. The loop's own thread cannot wait for the Raft store, and gets the numbers of jobs one scrape late.
+    joined. A scrape on the event loop's thread cannot wait for the Raft store, so it reports the job counts that the
+    previous scrape requested.
     """
 
     def __init__(self, network: AgentNetwork) -> None:

@@ -151,7 +151,7 @@ class Node:
     # -- assembly ------------------------------------------------------------------------------------------------------
 
     def _make_foundation(self) -> None:
-        """Create what all components build on: the registry, access control, the data plane and the node's record."""
+        """Create what all components build on: registry, access control, data plane and membership record."""
         self.control = self._environment.control
         record = self._environment.make_record()
         self.one_way_diagnosis = OneWayDiagnosis(self._environment, self.home, self._loop.time)

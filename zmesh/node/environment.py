@@ -154,7 +154,7 @@ class ControlPlaneApi(Protocol):
     """The control plane, as ``Node`` uses it. Every method is safe on the event loop's thread."""
 
     def update_record(self, **changes: Unpack[RecordChanges]) -> None:
-        """Change this node's record, and announce it to the mesh."""
+        """Change this node's membership record, and announce it to the mesh."""
 
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
         """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
@@ -265,7 +265,7 @@ class OpenEnvironment(Protocol):
         """Signs this node's broadcasts, and checks those of others."""
 
     def make_record(self) -> NodeRecord:
-        """Create the initial record with which this node describes itself to the mesh."""
+        """Create the initial membership record, with which this node describes itself to the mesh."""
 
     def new_discovery(
         self,

@@ -178,7 +178,7 @@ class Registry:
         return list(self.table.nodes)
 
     def records_up(self) -> list[NodeRecord]:
-        """Internal. The records of all nodes that are up, this one included."""
+        """Internal. The membership records of all nodes that are up, this one included."""
         return self.table.records_up()
 
     def address_of(self, node_id: str) -> str:

@@ -92,7 +92,7 @@ class State(SharedState):
         self._versioned.set_policy(checked_prefix(prefix), policy)
 
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Return the Raft store's leader, voters and log state. Raises ``MinorityPartition`` if no member answers."""
+        """Return the Raft store's leader, voters and log state. Raises ``MinorityPartition`` if no replica answers."""
         check_timeout(timeout_s, is_optional=False)
         # A node that has just joined does not know the members yet, and would report that there is no store.
         await self._peers.wait_until_complete()
@@ -115,7 +115,7 @@ class State(SharedState):
         return await self._strong.budget.measure(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make all members of the Raft store write a snapshot and truncate their logs now. Raises ``NetworkError``.
+        """Make all replicas of the Raft store write a snapshot and truncate their logs now. Raises ``NetworkError``.
 
         Raises ``UsageError`` if there is no Raft store yet.
         """
@@ -217,7 +217,7 @@ class LocalState:
         return self._sealer.seal(data, readers, purpose_of_value(key))
 
     def opened(self, state: DistributedState) -> DistributedState:
-        """Decrypt a value if it is sealed. Raises ``Refused`` if it is sealed for other nodes."""
+        """Decrypt a value if it is end-to-end encrypted. Raises ``Refused`` if it was encrypted for other nodes."""
         purpose = sealed_purpose(state.data)
         if self._sealer is None or not purpose or purpose.startswith(FOR_DATA):
             return state
@@ -408,7 +408,8 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine's disk will vanish, so it never stores a Raft replica, even if an older leader asks.
+        # An ephemeral machine's disk will vanish, so it never stores a Raft replica, even if a Raft leader that runs an
+        # older release asks it to.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
@@ -461,11 +462,11 @@ class StateHost:
 
     @property
     def lifecycles(self) -> dict[str, ReplicaLifecycle]:
-        """The Raft replicas that this node runs, by member name. It is empty if the mesh uses etcd."""
+        """The Raft replicas that this node runs, by name. It is empty if the mesh uses etcd."""
         return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
-        """Whether this node is a member of the Raft store, and the node that leads it, or "" if that is not known."""
+        """Whether this node runs a Raft replica, and the name of the Raft leader, or "" if that is not known."""
         replica = self.strong.replica if isinstance(self.strong, StrongService) else None
         if replica is None:
             return False, ""

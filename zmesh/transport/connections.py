@@ -42,7 +42,7 @@ from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, Su
 # How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
 # ZAP handler may not know this node yet.
 UNIX_FALLBACK_S: Final = 0.5
-# The fallback delay for a peer on another machine, whose firewall may drop packets to the TLS port.
+# How long to wait for TLS before frames go over ZeroMQ. The peer's firewall may drop packets to the TLS port.
 TLS_FALLBACK_S: Final = 0.05
 # The delay before reconnecting after a direct connection breaks. The kernel closes a dead process's sockets one by one,
 # so an immediate attempt could reach a socket that is about to close.

@@ -364,7 +364,7 @@ class AuthorizedRequest:
             self._abort(error)
 
     def _abort(self, error: Refused) -> None:
-        # Checking the token can trigger a nested ``_recheck``, which has then already aborted the request.
+        # The request may be aborted already, because checking the token can call ``_recheck`` recursively.
         if self.refusal is not None:
             return
         self.refusal = error

@@ -365,7 +365,10 @@ class ClientJob:
         await self._checked_for_use().retry()
 
     async def unblock(self) -> None:
-        """Unblock the job. This may repeat a side effect, so even the job's owner must be an operator."""
+        """Let a job continue although its code no longer matches its history.
+
+        This may repeat a side effect, so it needs the right to ``administer``, even for the job's owner.
+        """
         job = self._checked_for_use()
         self._jobs.rights.check(*OPERATE)
         await job.unblock()

@@ -128,7 +128,7 @@ async def observing(
     last_values: bool = False,
     keeps_durable: bool = False,
 ) -> AsyncIterator[AsyncIterator[AgentMessage | MissedMessages]]:
-    """Make an agent without a handler an observer of groups, until the caller closes the agent.
+    """Let ``agent``, which must have no handler, observe the messages of ``groups`` until it is closed.
 
     Yields an iterator of all messages for the agent, and of the counts of skipped messages. With ``keeps_durable``,
     durable messages wait instead of being skipped. Raises ``Refused``, ``UsageError``.

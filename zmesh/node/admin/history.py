@@ -72,7 +72,7 @@ class HistoryReporter:
         self._held.clear()
 
     def _report(self, request: AskHistory) -> HistoryReport | None:
-        """Return the records that have changed since the request's cursor, or None if the collector is up to date."""
+        """Return the statistics that have changed since ``request.after``, or None if the collector is up to date."""
         is_known = request.epoch == self._epoch
         changes = self._recorder.changes(request.after if is_known else 0)
         if is_known and not changes:
@@ -91,13 +91,13 @@ class HistoryReporter:
 
 
 class _HistoryCursor:
-    """How far the collector has read the records of one node."""
+    """How far the collector has read one node's statistics."""
 
     def __init__(self) -> None:
         # The epoch identifies the node's process. It is 0 until the node's first report.
         self.epoch = 0
         self.revision = 0
-        # This has the latest record of each series. Earlier records can no longer change.
+        # This has the latest minute of each time series. The statistics of earlier minutes can no longer change.
         self.latest: dict[SeriesKey, MinuteRecord] = {}
 
 
@@ -161,7 +161,7 @@ class HistoryCollector:
                 self._follow_all()
 
     def _follow_all(self) -> None:
-        """Start polling all nodes. Even a node that serves no function has statistics, of the calls queued there."""
+        """Start polling all nodes. A node that serves no function still counts the calls that are queued on it."""
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():

@@ -21,12 +21,13 @@ from zmesh.messaging.validation import checked_group
 from zmesh.registry.registry import Registry
 from zmesh.security.propagation import Unreached
 
-# A node reports at most this many entries, so that a report does not block its event loop.
+# A node reports at most this many publishers and subscribers, so that a report does not block its event loop.
 MAX_ENTRIES: Final = 2000
 # A report is sent in parts of this many entries, which fit into one control message even with the longest names.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# The topic's flow control does not cover queue groups, so a member counts as slow when this many messages wait for it.
+# An agent in a queue group counts as slow when this many messages wait for it. The topic's flow control cannot tell,
+# because it does not cover queue groups.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber

@@ -115,7 +115,7 @@ class NatTraversal:
         self._questions: list[_Question] = []
         # These peers should contact this node soon. Each node id maps to (deadline, start of the wait in ms, contact).
         self._watched: dict[str, tuple[float, int, Contact]] = {}
-        # These watched peers have stayed silent, and are not members yet.
+        # These peers did not contact this node by their deadline in ``_watched``, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
         # A node that joins from behind a NAT, and announces no other address, asks ``_preferred_relay`` to relay
         # without first testing whether peers can dial it. After a change of networks, that test is also skipped until
@@ -170,8 +170,8 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A remote member uses a relay on this machine, so the firewall lets it reach that relay. A client's own
-                # ports are often blocked, so the client uses the same relay.
+                # Another machine uses this relay, which shows that this machine's firewall lets it through. If this
+                # node is a client, whose own ports are often blocked, it uses that relay too.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:

@@ -91,7 +91,10 @@ class PathRepair:
         return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """Return the nodes that could forward a report, the best first. Nodes behind relays are a last resort."""
+        """Return the nodes that could forward a ``PathReport`` to ``node_id``, the best first.
+
+        Nodes behind relays are a last resort.
+        """
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
@@ -145,7 +148,7 @@ class PathRepair:
             self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Retry an unreachable member when its record arrives, because the record may list new relays."""
+        """Retry an unreachable member when its membership record arrives, because that may list new relays."""
         if self._search.is_failing(record.node_id):
             self._membership.find(record.node_id)
 

@@ -1,11 +1,12 @@
 """The failure detector: which neighbours are silent or lose heartbeats, and when to accuse them.
 
-As in Lifeguard, an observer doubts itself first: it waits longer the more often it was wrong lately, and also when most
-of its neighbours fall silent at once. Unlike Lifeguard, it also probes the neighbour's port: a bare TCP connection
-distinguishes a stopped process from one that has ended and from a dead machine, which no message to the process can.
-The times are in ``zmesh/base/config.py``.
+To *accuse* a neighbour is to propose its removal from the mesh. As in HashiCorp's Lifeguard, a node first allows for
+being at fault itself: it waits longer if its recent accusations were wrong, or if most neighbours fall silent at once.
+Unlike Lifeguard, it also *probes* the neighbour's port with a bare TCP connection. The port of a suspended process
+accepts, that of an ended process refuses, and that of a dead machine does not answer. The times are in
+``zmesh/base/config.py``.
 
-Most neighbours in a small view send no heartbeats (``monitoring.py``). They are *monitored* only while there is a
+Most neighbours in a small mesh send no heartbeats (``monitoring.py``). They are *monitored* only while there is a
 reason, and then by *polls*: heartbeats that ask for an answer.
 """
 
@@ -33,7 +34,7 @@ WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate counts as 0 until this many heartbeats have been counted.
 MIN_WINDOW: Final = 10
 RECENT: Final = 8  # If two of this many latest heartbeats were lost, the detector waits longer.
-# A neighbour that loses at least this fraction of its heartbeats is reported to the leaders as lossy.
+# A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
 # This sequence number means that no heartbeat has been counted. Polls have the number -1, so with -2 here, a poll would
 # be mistaken for the next heartbeat in sequence.
@@ -89,7 +90,7 @@ class Neighbour:
         # If more data arrives before this time, the traffic counts as frequent, and the neighbour is then monitored.
         self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
-        # These leaders have asked whether the neighbour is alive, and are told when it responds.
+        # These membership leaders have asked whether the neighbour is alive, and are told when it responds.
         self.asked_by: tuple[str, ...] = ()
         # This is when another observer last reported the neighbour as silent.
         self.alerted_at = -FOREVER
@@ -165,7 +166,10 @@ class Neighbour:
         self.lost: tuple[int, ...] = ()
 
     def count(self, number: int) -> None:
-        """Count a numbered heartbeat. If no number was skipped, the caller may just set ``number`` instead."""
+        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
+
+        If none was skipped, the caller may assign ``self.number`` instead of calling this.
+        """
         missed = number - self.number - 1
         if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
             self.first = number
@@ -211,8 +215,8 @@ class FailureDetector:
 
     A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*: it is asked for an answer, and its port is
     probed. The probe decides when the suspect is accused: at once if the port refuses, after ``frozen_after_s`` if it
-    accepts, and otherwise after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is
-    withdrawn if the neighbour is heard again.
+    accepts, and otherwise after ``accuse_after_s``. An accusation is only a proposal: the membership leaders decide. It
+    is withdrawn if the neighbour is heard again.
 
     A process sends no heartbeats while user code holds the GIL. A node that serves functions therefore announces a
     *busy limit*. If its port accepts connections, the node remains a mere suspect for that long, and observers refute
@@ -232,7 +236,7 @@ class FailureDetector:
         # Every heartbeat goes to ``contacts``. ``all_contacts`` adds the neighbours that get heartbeats less often.
         self.contacts: tuple[Contact, ...] = ()
         self.all_contacts: tuple[Contact, ...] = ()
-        # If true, a neighbour's node record is missing, and ``plan`` must be called again when it arrives.
+        # If true, a neighbour's membership record is missing, and ``plan`` must be called again when it arrives.
         self.lacks_records = False
         # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
         self.local_health = 0
@@ -348,7 +352,7 @@ class FailureDetector:
         self._vouch_for(neighbour)
 
     def _vouch_for(self, neighbour: Neighbour) -> None:
-        """Tell the leaders that the neighbour is alive: answer their questions, and withdraw this node's accusation."""
+        """Tell the membership leaders that the neighbour is alive, if they have asked or this node has accused it."""
         if neighbour.asked_by:
             alive = neighbour.alive
             refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
@@ -421,14 +425,14 @@ class FailureDetector:
             self.due = min(self.due, max(now, neighbour.next_poll_at))
 
     def alerted(self, node_id: str) -> None:
-        """Process another observer's notice that the neighbour is silent."""
+        """Process another node's notice that the neighbour is silent."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None:
             neighbour.alerted_at = self.state.now
             self.check(neighbour)
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
-        """Check whether a neighbour is alive, on behalf of a leader that has asked about it."""
+        """Check whether a neighbour is alive, on behalf of a membership leader that has asked about it."""
         may_be_busy = self.state.now < self._busy_until(neighbour)
         if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
             # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
@@ -505,7 +509,7 @@ class FailureDetector:
                 neighbour.ask_at = self.state.now + neighbour.poll_after_s
 
     def shorten_timeout(self, node_id: str) -> None:
-        """Shorten a silent neighbour's timeout, because a leader's question shows that others also suspect it."""
+        """Shorten a silent neighbour's timeout, because a membership leader's question shows that others suspect it."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
@@ -618,9 +622,9 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Ask this node's clients and the other servers to poll a suspect.
+        """Ask other nodes to poll a suspect: the clients that this node monitors, and all connected non-clients.
 
-        The servers are skipped if another observer has recently sent the same alert.
+        The non-clients are skipped if another node has recently sent the same alert.
         """
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
@@ -656,7 +660,7 @@ class FailureDetector:
             self._proposals.accuse(neighbour.alive, reason)
 
     def _refuted(self, neighbour: Neighbour) -> None:
-        """Clear all suspicion of a neighbour that has refuted it, by announcing a higher ``life`` number."""
+        """Stop suspecting a neighbour, because it has announced that it is still alive."""
         if neighbour.is_accused and not neighbour.is_lossy:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False

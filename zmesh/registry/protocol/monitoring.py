@@ -3,7 +3,8 @@
 Every neighbour may accuse a node, but few need its heartbeats. A killed process is noticed by its closed connections.
 A dead machine is noticed by the two machines beside it on a ring, and a frozen process by the two processes beside it
 on a ring within its machine. These observers then alert the others (``FailureDetector``). The two nodes of a pair
-compute the same ``Watch`` from the view and the members' records. While they disagree, polls fill the gap.
+compute the same ``Watch`` from the membership view and the membership records. If they disagree for a while, the node
+that expects heartbeats asks for them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Watch(enum.Enum):
     CONNECTED = enum.auto()
     # The nodes are not connected, unless they have other traffic.
     NONE = enum.auto()
-    # The choice needs the neighbour's node record, which has not arrived. Until then, a silent neighbour is polled.
+    # The neighbour's membership record is needed to choose. Until it arrives, the neighbour is polled when silent.
     UNDECIDED = enum.auto()
 
 
@@ -46,7 +47,7 @@ def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
 
 
 def plan_watches(view: View, own: Alive, own_kind: NodeKind, kinds: Mapping[str, NodeKind | None]) -> dict[str, Watch]:
-    """Choose a ``Watch`` for each neighbour in ``kinds``. A kind is None until that node's record has arrived."""
+    """Choose a ``Watch`` for each neighbour in ``kinds``. A kind is None until the membership record has arrived."""
     if own_kind is NodeKind.EARLIER:
         return dict.fromkeys(kinds, Watch.FAST)
     if not view.is_small_mesh:
@@ -75,14 +76,14 @@ def _watch_in_wide_view(own: Alive, other: Alive, kind: NodeKind | None) -> Watc
 
 
 class _Machines:
-    """Groups a small mesh by machine. Each machine's oldest server, its *delegate*, monitors other machines."""
+    """Groups a small mesh by machine. Each machine's oldest non-client, its *delegate*, monitors other machines."""
 
     def __init__(self, members: Mapping[str, Alive], kinds: Mapping[str, NodeKind | None]) -> None:
         servers = [members[name] for name, kind in kinds.items() if kind is NodeKind.SERVER]
         clients = [members[name] for name, kind in kinds.items() if kind is NodeKind.CLIENT]
         has_others = any(kind is not NodeKind.CLIENT for kind in kinds.values())
         if not has_others:
-            # A mesh of only clients has no server to monitor them, so they monitor each other.
+            # All nodes are clients, so they must monitor each other.
             servers = clients
             clients = []
         self._clients = {alive.node_id for alive in clients}
@@ -107,9 +108,9 @@ class _Machines:
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 
     def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
-        """Return the ``Watch`` between a client and ``other``. One server, preferably local, monitors each client.
+        """Return the ``Watch`` between a client and ``other``. One non-client, preferably local, monitors each client.
 
-        The client also connects to one server of every other machine, to find out whether it needs a relay.
+        The client also connects to one node of every other machine, to find out whether it needs a relay.
         """
         local = self._rings.get(machine_key(client))
         candidates = local or self._delegates

@@ -200,7 +200,7 @@ class Shard:
         self._expiries: list[tuple[int, str, Dot]] = []
 
     def restore(self, context: CausalContext, rows: Iterable[tuple[str, Iterable[CrdtItem]]]) -> None:
-        """Load the disk's contents: a context, and the items by key."""
+        """Load the disk's contents: the set of writes seen so far (``context``), and the items of each key."""
         self.context = context
         for key, items in rows:
             key_items = self._items_of(key)
@@ -471,9 +471,9 @@ class Shard:
             self._changes = log
 
     def after_commit(self, follow_up: Any) -> bool:
-        """Let ``committed`` return ``follow_up`` when all present changes are on the disk.
+        """Attach ``follow_up`` to the commit that writes the current changes. ``committed`` will return it.
 
-        Returns True if they are on the disk already; ``follow_up`` is not used then.
+        If all changes are on the disk already, this attaches nothing and returns True.
         """
         if self._sums or self._changes or self._committing is None:
             if self.is_clean:
@@ -1051,8 +1051,8 @@ def put_versioned(
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The new version must exceed the version that the writer read. That value may have been replaced since, by values
-    # with higher versions. So with ``seen``, take the maximum over all values, including the kept ones.
+    # The new version must exceed that of the value which the writer read. That value may be gone, but any value that
+    # replaced it has a higher version. So if ``seen`` is given, include the kept values in the maximum.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)

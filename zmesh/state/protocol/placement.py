@@ -259,7 +259,7 @@ def majority(nodes: Sequence[object]) -> int:
 
 
 def lose_majority(groups: Iterable[tuple[str, ...]], up: Container[str], leaving: Container[str]) -> bool:
-    """Whether a group has a majority that is up, and would lose it when the nodes that are leaving have gone."""
+    """Whether any of these replica sets has a majority up now, but would lose it without the ``leaving`` nodes."""
     for group in groups:
         available = [node for node in group if node in up]
         staying = [node for node in available if node not in leaving]
@@ -322,7 +322,8 @@ class MoveProgress:
             if own not in now or not before:
                 continue
             needed = len(before) - majority(before) + 1
-            # An old replica needs more data only if the shard now has fewer replicas. Its own copy is one source.
+            # If this node already stored the shard, it fetches data only if the shard now has fewer replicas. Its own
+            # copy then counts as one of the ``needed`` copies.
             if own in before:
                 needed = needed - 1 if len(now) < len(before) else 0
             if needed:

@@ -1,7 +1,7 @@
-"""The mesh's policy for the Raft store: what a node may do with keys, with locks, and with the group.
+"""The mesh's policy for the Raft store: what a node may do with keys, locks and the Raft group.
 
-The member that receives a request decides. A node also checks its own requests, so that its user gets the error at
-once.
+The Raft replica that receives a request authorizes it. A node also checks its own requests, so that its user gets the
+error at once.
 """
 
 from __future__ import annotations
@@ -127,8 +127,9 @@ class StrongAccessCheck:
         A node that may serve a name (``OFFER``) does not also need the right to call it (``ASK``). This lets a host of
         keyed agents read their placement table.
 
-        A node that may replicate state is not checked for ``PLACING``. A dry-run policy would otherwise report false
-        violations: if that policy were enforced, a node without the right would not attempt the write.
+        A node that may replicate state does not also need the right to move shards (``PLACING``). Checking that right
+        would make a dry-run policy report false violations: under an enforced policy, a node without the right never
+        attempts such a write.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -217,7 +218,10 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
-    """Yield the permission needed to access a key. A prefix such as "a.b" needs access to all keys under "a."."""
+    """Yield the permission needed to access a key.
+
+    The prefix "a.b" also matches keys such as "a.bc", so it needs access to all keys under "a.".
+    """
     if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
         yield from _need_of_job(act, key, None)
         return

@@ -51,7 +51,7 @@ LEADERLESS_S: Final = 3.0
 LOCKED_S: Final = 8.0  # A process is reported if it holds a replica's lock for this long without running the replica.
 # A replica file that could not be opened is retried at this interval.
 REOPEN_S: Final = 2.0
-# A leader that is stopping waits this long for another member to take over.
+# A Raft leader that is stopping waits this long for another voter to take over.
 HAND_OVER_S: Final = 0.5
 
 
@@ -67,7 +67,7 @@ class _Offer:
 
 
 class HostedReplica:
-    """A Raft member whose file lock this node holds. The replica's file may not exist yet."""
+    """A Raft replica whose file lock this node holds. The replica's file may not exist yet."""
 
     def __init__(self, name: str, storage: ReplicaStorage, server: StrongServer, lifecycle: ReplicaLifecycle) -> None:
         self.name = name
@@ -88,13 +88,13 @@ class HostedReplica:
 class ReplicaHost:
     """Keeps the machine's replica running in one of its processes. Used on the event loop's thread.
 
-    A replica's files are opened only under its lock, which ends with the process. So one process at most runs a member,
-    and Raft sees a change of host as an ordinary restart: the member continues from what is on its disk, and late
-    messages from its previous host look like messages that the network has delayed.
+    A replica's files are opened only under its lock, which ends with the process. So at most one process runs a
+    replica, and Raft sees a change of host as an ordinary restart: the replica continues from what is on its disk, and
+    late messages from its previous host look like messages that the network has delayed.
 
     A node takes a replica that is needed and that no node runs, and releases one when a better host is up
-    (``ReplicaPlacement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters,
-    which one node then runs together until the leader has removed all but one.
+    (``ReplicaPlacement.rank``). Normally a machine has one replica. Home directories of older releases may have several
+    voters, which one node then runs together until the leader has removed all but one.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class ReplicaHost:
         self.hosted: dict[str, HostedReplica] = {}
         # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
         self.is_waiting = False
-        # These Raft members have reported damaged files. This node, as the leader, must remove them from the group.
+        # These replicas have reported damaged files. This node, as the leader, must remove them from the Raft group.
         self.damaged: dict[str, None] = {}
         self._settings = settings
         self._own = settings.own
@@ -138,7 +138,7 @@ class ReplicaHost:
         self._scanned_for: object = None
         # This maps each replica that should run, but has no host, to the time when that was first noticed.
         self._free_since: dict[str, float] = {}
-        self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (member, better host).
+        self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (replica, better-ranked node).
         # This node could not take these replicas at its last attempt, because another process held their file locks.
         self._locked_out: dict[str, ReplicaStorage] = {}
         self._releasing: dict[str, asyncio.Task[None]] = {}
@@ -175,7 +175,7 @@ class ReplicaHost:
             self._resume(self._own)
 
     def take(self, name: str) -> HostedReplica | None:
-        """Acquire a Raft member's file lock, without opening its file. Returns None if that is not possible."""
+        """Acquire a Raft replica's file lock, without opening its file. Returns None if that is not possible."""
         if name in self.hosted:
             return self.hosted[name]
         self._locked_out.pop(name, None)
@@ -215,7 +215,7 @@ class ReplicaHost:
         if name in self.hosted:
             return self.hosted[name]
         if name == self._own:
-            # If the replica's file exists, the group has been created already. Do not lock the file again, because this
+            # If the replica's file exists, the Raft group exists already. Do not lock the file again, because this
             # node may have just released it for a better-ranked node.
             return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
@@ -234,7 +234,7 @@ class ReplicaHost:
     def reconcile(self, now: float, candidates: Container[str]) -> None:
         """Take and release replicas. Call this after changes, and about every 250 ms while ``is_waiting``.
 
-        ``candidates`` are the names that the leader may keep in the group: one for each machine.
+        ``candidates`` are the replicas that the leader may keep in the Raft group: one for each machine.
         """
         placement = self.placement
         self._notify_of_moves(placement)
@@ -280,14 +280,14 @@ class ReplicaHost:
         self._quorum_monitor.lock_holders = locked
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
-        """Read the home directory again if the record of a node of this machine has changed, or a replica has moved."""
-        # A node that never takes over replicas, such as a worker, checks only its own file. A server may have many
+        """Reread the home directory if a replica has moved, or a local node's membership record has changed."""
+        # A node that never takes over replicas, such as a worker, checks only its own file. A machine may have many
         # workers, and each would otherwise read the directories of all the others.
         if not may_take_over(own, self._own) and not self.names:
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            # Include the record's version, to notice a node that created and released a replica between two scans.
+            # Include ``record.version``, to notice a node that created and released a replica between two scans.
             (name, record.incarnation, record.version)
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
@@ -334,7 +334,7 @@ class ReplicaHost:
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
     def _other_hosts(self, name: str) -> list[NodeRecord]:
-        """The other nodes of this home directory that are up, and would run a member's replica."""
+        """The other nodes of this home directory that are up, and would run the replica ``name``."""
         nodes = self.placement.nodes
         others = [nodes[node_id] for node_id in self._home if node_id in nodes and node_id != self._own]
         return [record for record in others if self._may_host(record, name)]
@@ -524,7 +524,7 @@ class ReplicaHost:
         may_join = self._access.may_replicate_state(self._own)
         storage = self._settings.storage
         if hosted is None and message.receiver == self._own and may_join and storage and not storage.exists():
-            # The leader is adding this node to the group, so it has no replica file yet.
+            # This node has no replica file yet, because the leader is only now adding it to the Raft group.
             hosted = self.take(self._own)
         if hosted is None or not (may_join or hosted.lifecycle.has_file):
             return

@@ -1,7 +1,8 @@
 """Tracks which node runs each Raft replica, and ranks the nodes that could (docs/design/10-shared-state.md).
 
-A member of the Raft group is a set of files, named after the node in whose directory they were created: its *owner*.
-Any node of that home directory can be its *host*, and lists the member in its record while it runs the replica.
+A replica (``member`` in the code) is a set of files, named after the node in whose directory they were created: its
+*owner*. Any node of that home directory can run the replica. That node is its *host*, and lists the replica in its
+membership record.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zmesh.state.strong.voters import VoterPlan
 
 
 class ReplicaPlacement:
-    """The hosts of all replicas, according to the records of the nodes that are up."""
+    """The hosts of all replicas, according to the membership records of the nodes that are up."""
 
     def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
         self.records = records
@@ -33,7 +34,7 @@ class ReplicaPlacement:
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
-        # This maps each Raft member to the node that runs it. After a move, the old host may briefly be listed too.
+        # This maps each Raft replica to the node that runs it. After a move, the old host may briefly be listed too.
         self.hosts: dict[str, tuple[str, ...]] = {}
         for record in self.nodes.values():
             for member in _replicas_of(record):
@@ -43,14 +44,14 @@ class ReplicaPlacement:
         self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
-        """Return the nodes that run a Raft member. If none does, return the node after which the member is named."""
+        """Return the nodes that run a Raft replica. If none does, return the node that the replica is named after."""
         return self.hosts.get(member) or (member,)
 
     def host_of(self, member: str) -> str:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """Return the Raft replicas that a node runs. Its own name is included, unless that replica runs elsewhere."""
+        """Return the Raft replicas that a node runs, plus the one named after the node if nobody runs that one."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -58,7 +59,7 @@ class ReplicaPlacement:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
     def member_records(self) -> Sequence[NodeRecord]:
-        """Return the node record of each running replica's host, with the replica's name as its ``node_id``.
+        """Return the membership record of each running replica's host, with the replica's name as its ``node_id``.
 
         If an operator has recovered the store, replicas of the old Raft group are left out as stale.
         """
@@ -78,12 +79,12 @@ class ReplicaPlacement:
         return record if record.node_id == member else replace(record, node_id=member)
 
     def has_heir(self, member: str) -> bool:
-        """Whether a node is up that will take over this member's replica, if nobody runs it."""
+        """Whether a node is up that will take over the replica ``member``, if nobody runs it."""
         machine = machine_of(member)
         return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
-        """Rank a node as the host of a member; lower is better. A replica does not move between equal ranks."""
+        """Rank a node as the host of a replica; lower is better. A replica does not move between equal ranks."""
         is_dedicated = is_store_node(record.node_id)
         return (
             # While an older zmesh release is in the mesh, prefer the node that the replica is named after. Those
@@ -98,7 +99,7 @@ class ReplicaPlacement:
         )
 
     def possible_members(self) -> list[NodeRecord]:
-        """Return a record for each running replica, and for each node that could start a replica under its own name."""
+        """Return a membership record for each running replica, and each node that could start its own replica."""
         return [
             *map(self._record_as, self.hosts),
             *(each for name, each in self.nodes.items() if name not in self.hosts),
@@ -107,7 +108,7 @@ class ReplicaPlacement:
     def candidates(
         self, voters: Container[str], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
     ) -> list[NodeRecord]:
-        """Choose one possible Raft member per machine, because a second replica on the same disk adds no safety.
+        """Choose one candidate for the Raft group per machine: a second replica on the same disk adds no safety.
 
         Nodes of earlier versions cannot take over replicas, so all of them are candidates, as are the nodes that an
         operator has added. ``may_hold`` says whether the policy lets a node hold the store.
@@ -141,7 +142,7 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Caches the ``ReplicaPlacement``, which every message needs, until a node's record or the policy changes."""
+    """Caches the ``ReplicaPlacement``, which every message needs, until a membership record or the policy changes."""
 
     def __init__(self, registry: Registry, access: AccessControl) -> None:
         self._registry = registry
@@ -161,7 +162,7 @@ class PlacementCache:
 
 
 def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:
-    """Whether a node is allowed to hold a Raft replica, so that its claims about the group and log can be trusted."""
+    """Whether a node may hold a Raft replica. Only then are its claims about the Raft group and log trusted."""
     return access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
 
 
@@ -172,11 +173,11 @@ def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
 
 
 def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
-    """Whether to trust a node's claim to host a member. A host receives the log, and acts on the member's behalf."""
+    """Whether to trust a node's claim to run a replica. That node gets the Raft log, and speaks for the replica."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # Nodes with different machine names can share replica files, if they use the home directory that created the mesh.
-    # So accept the claim, unless a policy is enforced or the node's machine is ephemeral.
+    # The claim may still be true: in the home directory that created the mesh, nodes with different machine names share
+    # replica files. Accept it, unless a policy is enforced or the node's machine is ephemeral.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 

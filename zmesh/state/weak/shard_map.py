@@ -63,7 +63,7 @@ class ShardMap:
         while no other node is up, or while a node of an earlier version is: all nodes must compute the same placement.
         """
         records = sorted(self._eligible_records(), key=lambda record: record.node_id)
-        # Only releases that know ephemeral machines set ``sparse_heartbeats``, so the flag serves as a version check.
+        # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
         if all(record.sparse_heartbeats for record in records):
             records = [record for record in records if not is_ephemeral(record.certificate)] or records
         return [PlacementCandidate(record.node_id, record.zone) for record in records]
