@@ -142,7 +142,8 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
             gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
-            # Merge the two closest spans. Skip the gap after this run, since closing it would suppress the next runs.
+            # Merge the two closest time ranges. Never merge across the gap after this run, because the upcoming runs in
+            # that gap would then count as done.
             gaps.pop(len(earlier), None)
             at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]

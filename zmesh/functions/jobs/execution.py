@@ -78,7 +78,7 @@ T = TypeVar("T")
 
 
 class JobScope(NamedTuple):
-    """The job attempt and the replay scope that the current task runs in."""
+    """The job attempt that the current task belongs to, and the ``Scope`` of the job or step that it runs in."""
 
     execution: Execution
     scope: Scope
@@ -131,7 +131,7 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # The root scope holds the concurrency slot once the function starts. Until then, the execution holds it.
+        # ``_root`` holds the concurrency slot once the job's function starts. Until then, this object holds it.
         self._root: Scope | None = None
         self._slot.hold()
         # The function was waiting for these subprocesses when it was interrupted. They are only killed in ``close``,

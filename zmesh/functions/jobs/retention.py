@@ -28,7 +28,8 @@ logger = logging.getLogger("zmesh.jobs")
 MAX_RETAINED_JOBS: Final = 10_000
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 RETENTION_RULE: Final = f"finished jobs are kept for a week, up to the last {MAX_RETAINED_JOBS:,} and a size limit"
-# While the store is nearly full, finished jobs are deleted at this interval, down to this ratio of its budget.
+# While the store is nearly full, finished jobs are deleted every ``RECLAIM_INTERVAL_S``, until the store uses only
+# ``RECLAIM_TO_RATIO`` of its size budget.
 RECLAIM_INTERVAL_S: Final = 60.0
 RECLAIM_TO_RATIO: Final = 0.7
 # Finished jobs are kept for at least this long, so that callers can read their results even from a full store.

@@ -338,9 +338,9 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # A grant is the queue space that this node may fill before it reads the counters again (see
-                # ``JobBacklog``). Build its condition before awaiting the quota check. A grant that is renewed during
-                # the check could admit jobs that the check has not counted.
+                # ``has_room`` checks this node's grant: the queue space that it may fill before it reads the queue's
+                # size again (see ``JobBacklog``). Build it before awaiting the quota check, because a grant that is
+                # renewed during the check could admit jobs that the check has not counted.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
@@ -349,11 +349,13 @@ class JobStore(ABC):
                 if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                # A node's first spawn has no grant yet, so it always runs the ``otherwise`` branch. Use that branch to
-                # add the function to the store's list of functions, which saves a write in later spawns.
+                # In a node's first spawn, ``has_room`` always fails, because the node has not read the queue's size
+                # yet. So the ``otherwise`` branch runs. Use it to add the function to the store's list of functions,
+                # which saves a write in later spawns.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
-                # An operand of 0 makes ``has_room`` fail, so the transaction only reads. Do not send its writes.
+                # If ``has_room.operand`` is 0, that condition is certain to fail, so there is no need to send the
+                # writes.
                 txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
@@ -515,7 +517,8 @@ class JobStore(ABC):
         steps: list[JobStep] = []
         if record.state is not JobState.DONE:
             steps = await self._recorded_steps(record)
-        # A job that succeeds replaces its recorded steps with a timeline. That may have happened since the read above.
+        # When a job succeeds, its recorded steps are replaced with a summary, the timeline. The job may have succeeded
+        # since the read above, so always look for the timeline.
         timeline = await self.value(self.keys.timeline + record.uid)
         if timeline is not None:
             steps = msgspec.msgpack.decode(timeline, type=list[JobStep])

@@ -316,6 +316,7 @@ class IndexedJobStore(JobStore):
         return JobIndex(self)
 
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
-        # An owner is over its quota when its jobs use more bytes than are free, which requires a half-full queue.
+        # An owner is over its quota when its jobs use more bytes than the queue has free. That is impossible while the
+        # queue is less than half full.
         if self.backlog.is_half_full:
             await self.index.check_quota(owner, new_id)

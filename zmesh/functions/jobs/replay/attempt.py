@@ -1,4 +1,4 @@
-"""``AttemptContext``: what the scopes and operations of one attempt to run a job share."""
+"""``AttemptContext``: the state that all operations of one attempt to run a job share."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class WorkerContext(NamedTuple):
 
 
 class AttemptContext:
-    """The components of one attempt. It also keeps the job's status up to date about what the job is waiting for."""
+    """The components of one attempt to run a job. It also shows in the job's status what the job is waiting for."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class AttemptContext:
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
-        self.busy_replays = 0  # the number of scopes whose replay is advancing
+        self.busy_replays = 0  # how many replays, of the job or of its steps, are advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time
         # This event is set when an answer to the job's question may have arrived.
         self.answer_wakeup = asyncio.Event()

@@ -73,7 +73,7 @@ class Claim:
         self._disk_obstacle = ""
 
     def update(self, **fields: Any) -> None:
-        """Change the record. The next write stores it."""
+        """Change the job's record in memory. The next write stores it."""
         self.record = replace(self.record, **fields)
 
     @property
@@ -85,7 +85,7 @@ class Claim:
         return self.is_cancelled or self._status() == self._stored_record
 
     def _status(self) -> JobRecord:
-        """The record that the store should have now."""
+        """Return the job's record as it should be stored now."""
         record = self.record
         state = JobState.ASKING if record.question_id else JobState.RUNNING
         if state is record.state and not self._disk_obstacle:
@@ -177,7 +177,7 @@ class Claim:
         return await self._settle(writes, Delete(self._open_key))
 
     async def requeue(self, record: JobRecord, *writes: Operation) -> None:
-        """Release the job for its next attempt. A cancelled job is closed instead."""
+        """Release the job for its next attempt. If the job was cancelled, remove it from the queue instead."""
         await self.settle(*self._open_writes(record), *writes)
 
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
@@ -210,7 +210,7 @@ class Claim:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     def _move_fence(self, failed: TxnDone) -> bool:
-        """Update ``revision`` from the reads of a failed write. Returns False if this worker no longer owns the job."""
+        """After a failed transaction, adopt the revision that it read. Returns False if the worker lost the job."""
         entry = item_at(failed, 0)
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):

@@ -1,4 +1,4 @@
-"""``Driver``: delivers the outcomes of one scope in their order, replays that order, and detects divergence."""
+"""``Driver``: delivers outcomes to a job or step in a replayable order, and detects code that departs from it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Driver:
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
-        # This ordered set has everything that the scope's code is awaiting: its operations, and unrecorded waits.
+        # This ordered set has everything that the job or step is awaiting: its operations, and unrecorded waits.
         self.open: dict[object, None] = {}
         self.running = 0  # the number of operations that are executing
         self.finished: deque[JobOperation] = deque()
@@ -76,7 +76,7 @@ class Driver:
         self._begun: set[Try] = set()  # the recorded operations that the code has begun
         # These operations are waiting for their recorded outcomes. The dict is keyed by ``Entry.key``.
         self._matched: dict[str, JobOperation] = {}
-        # This heap has the operations whose recorded outcomes need not wait for their turn (see ``ScopeHistory``).
+        # This heap has the operations whose recorded outcomes may be delivered out of order (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
         # The driver has yet to decide whether these held operations are new, or repeat a recorded call that came from
@@ -105,7 +105,7 @@ class Driver:
     # -- called by the scope -------------------------------------------------------------------------------------------
 
     def unreplayed(self) -> list[Entry]:
-        """The recorded entries of this scope that the code has not requested yet."""
+        """Return the history entries of this job or step that its code has not reached yet."""
         return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
 
     def match(self, operation: JobOperation, entry: Entry) -> None:
@@ -310,7 +310,7 @@ class Driver:
         return not all(self._journal.entries_of(step.scope_id) for step in steps)
 
     def _release_held(self) -> bool:
-        """Start the held operations that no longer have to wait for the replay. Returns whether there were any."""
+        """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required or not self._held:
             return False
         released = [operation for operation in self._held if not self.must_hold(operation)]
@@ -440,12 +440,12 @@ class Driver:
             await self._settle()
 
     async def _wait_for_code(self, expected_s: float) -> bool:
-        """Wait for the job's code to make progress. Returns False if it still waits for the replay at a timeout."""
+        """Wait for the job's code to make progress. Returns False if the wait times out."""
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
-        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. Use one deadline
-        # for the event, and stop following the recorded wakeups once it is long past.
+        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. So set one
+        # deadline for the history event. Long after it, fire timers by their due times instead of in recorded order.
         if timeout_s is not None and self._clock.is_exact:
             now = self._lifecycle.loop.time()
             self._deadline = self._deadline or now + timeout_s
@@ -467,7 +467,7 @@ class Driver:
         return self._activity.is_set()
 
     async def _wait_for_activity(self) -> None:
-        """Wait for the activity event. While operations have no name, also poll for all tasks to become idle."""
+        """Wait for ``_activity``. If operations await a match in the history, also return once all tasks are idle."""
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
         while not self._activity.is_set():
@@ -511,7 +511,7 @@ class Driver:
         self._recorder.turn = max(self._recorder.turn, history.end[0])
 
     async def _depart(self) -> None:
-        """Handle a divergence from the history: run the held operations if that is safe, or block the job."""
+        """Handle code that no longer matches its history: run its new operations if that is safe, or block the job."""
         self.end_replay()
         # The history says that the code gave up on these operations, but now it still awaits them. Treat them as new.
         for operation in self._matched.values():
@@ -542,7 +542,7 @@ class Driver:
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
 
     async def _replay_wakeups(self, group: WakeupGroup) -> bool:
-        """Fire a recorded group of timers and thread completions. Returns False if the group is not finished yet."""
+        """Fire the timers and thread completions that ``group`` records. Returns False if some have yet to fire."""
         clock = self._clock
         await self._settle()
         if not clock.is_exact:
@@ -566,7 +566,7 @@ class Driver:
         return False
 
     def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Find the pending wakeups of a recorded group. Returns None while the code may still create a missing one."""
+        """Find the pending timers and threads that ``group`` records. Returns None while one is still to come."""
         found: dict[Wakeup, None] = {}
         for source, delay_us in group.together:
             pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
@@ -612,7 +612,10 @@ class Driver:
         await self._settle()
 
     def _name_recorded(self, entry: Entry | None) -> bool:
-        """Match one operation in ``_unnamed`` with ``entry``, or with any entry if None. Returns True on a match."""
+        """Find a waiting operation that repeats ``entry`` (any history entry if None). Returns True on a match.
+
+        The operation gets the recorded name, and is resumed.
+        """
         for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
             if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
                 continue
@@ -621,7 +624,8 @@ class Driver:
             recorded_arguments = {origin.arguments for origin in unclaimed.values()}
             changed = [origin for origin in reversed(waiting) if origin.arguments not in recorded_arguments]
             if entry is None and namesakes.is_stable and not self._history.required:
-                # A retried job may really make different calls. Do not give them results for other arguments.
+                # A retried job may call a step with new arguments on purpose. Such a call must not get a result that
+                # was recorded for other arguments.
                 changed = []
             for name, recorded in unclaimed.items():
                 if entry is None or name.text == entry.name:
@@ -681,7 +685,7 @@ class Driver:
         await self._settle()
 
     def _resume_steps(self) -> bool:
-        """Start the held steps that have nested history, so that they can clean up. Returns whether there were any."""
+        """Resume the interrupted steps that recorded nested operations, to let them clean up. Returns True if any."""
         resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
         self._release(resumed)
         return bool(resumed)

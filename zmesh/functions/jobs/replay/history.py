@@ -24,7 +24,8 @@ MAX_LABEL_CHARS: Final = 100
 # This is the ``Entry.data`` of an operation that was abandoned after its job was cancelled.
 BY_CANCEL: Final = b"cancelled"
 
-# A point in a scope's history: the number of the last turn (a batch of outcomes), and the time in microseconds.
+# This is a point in the history of a job or step: the number of the last turn (a batch of outcomes), and the time in
+# microseconds.
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
@@ -41,7 +42,7 @@ class OperationKind(enum.StrEnum):
     CHILD = "child"  # a wait for the result of another job
     KEY = "key"  # an idempotency key that one of several tasks has taken
     WAKEUPS = "wakeups"
-    # The entry records an event of the whole scope, such as its cancellation.
+    # The entry records an event of the whole job or step, such as its cancellation.
     SCOPE = "scope"
 
 
@@ -56,11 +57,11 @@ class EntryOutcome(enum.IntEnum):
     # The operation succeeded, but its result could not be stored. The entry has the error that says why.
     UNSTORABLE = 3
     ABANDONED = 4  # the code stopped waiting for the operation, as after a timeout or a lost race
-    # The remaining outcomes apply to a whole scope.
+    # The remaining outcomes apply to a whole job or step.
     CANCELLED = 5  # the job's function got ``CancelledError``
-    # The scope's body raised. Its next run ignores the failures that were recorded at or after ``Entry.began``.
+    # The job or step raised. Its next run ignores the failures that were recorded at or after ``Entry.began``.
     REWOUND = 6
-    # The code diverged from the history at ``Entry.began``, and an operator has unblocked the job.
+    # The code stopped matching the history at ``Entry.began``, and an operator let it continue with ``Job.unblock``.
     UNBLOCKED = 7
 
 
@@ -164,7 +165,7 @@ class Action(enum.IntEnum):
     AWAIT_ABANDON = 1
     DELIVER = 2
     CANCEL = 3
-    # The scope was retried or unblocked at this point, so its timers start again.
+    # The job or step continued here after a retry or ``Job.unblock``, so its timers start again.
     RESTART = 4
     WAKE = 5
 
@@ -177,7 +178,7 @@ class ReplayEvent(NamedTuple):
 
 
 class ScopeHistory:
-    """What the earlier runs of one scope have recorded, and this run has not replayed yet.
+    """What the earlier runs of one job or step have recorded, and this run has not replayed yet.
 
     ``events`` is the order that the replay follows. An entry that is not in it is *unordered*: it is delivered whenever
     the code asks for it. That applies to what came after a failure that a retry forgets, since the retry may take
@@ -193,15 +194,15 @@ class ScopeHistory:
         # ``end`` is where the history ends. ``progress`` is where its last successful step, question or spawn began.
         self.end = START
         self.progress = START
-        self.cancelled_at: Position | None = None  # None if the job was not cancelled, or was retried since
-        self.is_unblocked = False  # an operator has accepted a divergence
+        self.cancelled_at: Position | None = None  # None if the job was not cancelled, or a retry undid that
+        self.is_unblocked = False  # an operator let the job continue with code that does not match its history
         # This is false if the history has entries in storage format 5, which do not say which task made the call.
         self.has_origins = True
         # This maps the digest of an operation's identity to the names and origins of its recorded calls.
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
-        # This maps each ``Entry.alias`` to its ``Entry.name``, and ``_aliases`` is the reverse.
+        # This maps an operation's name in storage format 4 to its current name. ``_aliases`` is the reverse.
         self.alias_owners: dict[str, str] = {}
-        # This maps each ``Entry.spelling`` to the ``Entry.digest`` values that were recorded with it.
+        # This maps the hash of a call as written, without defaults, to the full hashes that were recorded with it.
         self._digests: dict[bytes, set[bytes]] = {}
         self._results: dict[str, Entry] = {}
         self._failures: dict[Try, Entry] = {}
@@ -372,7 +373,7 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
 
 
 class _Cuts:
-    """Finds the parts of a history whose order a replay need not follow, because the job was retried or unblocked.
+    """Finds the parts of a history whose order a replay need not follow after a retry or ``Job.unblock``.
 
     Each ``REWOUND`` or ``UNBLOCKED`` entry marks one such part, called a *cut*, from its ``began`` to its ``ended``.
     """
@@ -383,7 +384,7 @@ class _Cuts:
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
 
     def after(self, position: Position) -> Position:
-        """Return the earliest ``began`` of the retries or unblocks recorded after ``position``, or ``NEVER``."""
+        """Return the earliest start of the cuts that end after ``position``, or ``NEVER`` if there are none."""
         return self._earliest[bisect_right(self._ends, position)]
 
 
@@ -403,7 +404,7 @@ class LegacyResults:
         self.has_any = True
         alias = key.removeprefix(JOB_STEP)
         scope = "." if alias.startswith(".") else ""
-        # The negative turn number sorts this entry before all entries of format 5 or later.
+        # Make the position negative, so that this entry sorts before all entries of storage format 5 or later.
         position = entry.step.ended_ms - NEVER[0], revision
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position

@@ -86,12 +86,12 @@ class JobJournal:
         self._defaults = b""
         self._is_format_6 = False
         self._timeline = Timeline(prefix)
-        # The entries of the scopes that may still run are indexed by scope id, and then by entry key.
+        # These are the history entries of the job and of the steps that may still run, by scope id and entry key.
         self._entries: dict[str, dict[str, Entry]] = {}
         self._groups: deque[Group] = deque()
         self._added = 0  # the number of groups that were queued
         self._written = 0
-        # No operation may start until this many groups of writes are stored (see ``add_barrier``).
+        # No operation may start until ``_written`` has reached this number (see ``add_barrier``).
         self._barrier = 0
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
@@ -152,7 +152,7 @@ class JobJournal:
         return {entry.name for entry in entries if entry.outcome is EntryOutcome.RESULT}
 
     def forget(self, scope: str) -> None:
-        """Free the entries of a scope that does not run again in this attempt."""
+        """Free the history entries of a job or step that does not run again in this attempt."""
         self._entries.pop(scope, None)
 
     # -- adding --------------------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class JobJournal:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job must flush before it continues.
+        """Whether ``flush`` must be called before the job's code continues.
 
         That is the case if writes from ``add_barrier`` are still queued, or the store shows the job as suspended.
         """
@@ -274,7 +274,7 @@ class JobJournal:
         return self._next_batch()[1]
 
     def _next_batch(self) -> tuple[int, list[Write]]:
-        """How many of the next groups fit into one transaction, and their writes."""
+        """Return how many items of ``_groups`` fit into the next transaction, and their writes."""
         writes: dict[str, Write] = {}  # etcd refuses a transaction that writes a key twice
         count = 0
         size = 0

@@ -44,7 +44,7 @@ class CallOrigin(NamedTuple):
 
 
 class Names:
-    """Generates the names under which the operations of one scope are recorded.
+    """Generates the names under which the operations of one scope (a job or a step) are recorded.
 
     A name is a hash of the scope's key, of an identity, and of how many equal identities came before it. So names are
     the same in every attempt, whatever else the code does in between. Each scope counts for itself, because a replay
@@ -87,7 +87,7 @@ class _Retry(NamedTuple):
 
     name: Name
     origin: CallOrigin
-    tasks: int  # how many tasks the scope had created when the step failed
+    tasks: int  # how many tasks the enclosing job or step had created when the step failed
 
 
 class Namesakes:

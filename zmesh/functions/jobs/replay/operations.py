@@ -99,7 +99,8 @@ class Outage:
         self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
         left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
         pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
-        # A replay skips this sleep, so the clock alone would allow extra tries. Deduct the pause from the limit too.
+        # A replay skips this sleep, so the deadline would come no closer, and there would be extra tries. To prevent
+        # that, also subtract the pause from the remaining time.
         self._left_s = left_s - pause_s
         await asyncio.sleep(pause_s)
         if self._left_s <= 0:
@@ -199,7 +200,7 @@ class StepOperation(Work):
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
-        attempt.slot.release()  # the inner scope holds the slot now
+        attempt.slot.release()  # ``inner`` holds the concurrency slot now
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
                 returned = await self._invocation.perform(self._step, self._step.call)

@@ -29,7 +29,7 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
-# This attribute of an exception maps each scope's id to the history position at which its code got the exception.
+# This attribute of an exception maps each job or step that got the exception to its history position at that time.
 SEEN_AT: Final = "__zmesh_seen_at__"
 
 
@@ -66,7 +66,7 @@ class JobOperation:
     # This entry holds the operation's outcome, once that is known.
     entry: Entry | None = None
     opened: Entry | None = None  # the ``OPEN`` entry, with the state for resuming the operation
-    # This stays true if no other operation of the scope overlaps with this one.
+    # This stays true if no other operation of the same job or step overlaps with this one.
     is_alone = True
     is_counted = False  # counts toward ``MAX_STEPS``
     future: asyncio.Future[None]
@@ -85,12 +85,12 @@ class JobOperation:
 
     @property
     def scope_id(self) -> str:
-        """The id of this step's own scope. Each try has its own steps, keys and children."""
+        """The id under which this step's nested operations are recorded. Each try of the step has its own id."""
         return f"{self.name.text} {self.name.tries}"
 
 
 class Recorder:
-    """Knows where a scope is in its history, and turns what happens there into entries for the journal."""
+    """Tracks the position of a job or step in its history, and creates its new history entries."""
 
     def __init__(
         self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None, clock: ScopeClock
@@ -101,12 +101,12 @@ class Recorder:
         # This is the number of the last turn (a batch of outcomes) that the job's code has received.
         self.turn = 0
         self.has_entries = self.history.end != START
-        self.is_closed = False  # the body has ended
+        self.is_closed = False  # the job's or step's code has ended
         self._attempt = attempt
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        self._last_turn = self.history.end[0]  # the last recorded turn
+        self._last_turn = self.history.end[0]  # the number of the last recorded batch of outcomes
         self._failures: list[tuple[Position, EntryOutcome]] = []  # the failures that the code has seen
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
@@ -159,7 +159,7 @@ class Recorder:
         )
 
     def _mark(self, outcome: EntryOutcome, began: Position) -> Entry:
-        """Create an entry for an event of the whole scope, such as a cancellation, with a new turn number."""
+        """Create a history entry for an event of the whole job or step, such as a cancellation."""
         ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
         runtime = self._attempt.runtime
         step = JobStep("", OperationKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
@@ -173,7 +173,7 @@ class Recorder:
         return self._journal.put(entry)
 
     def note_wakeups(self) -> bool:
-        """Queue an entry for the timers and threads that have fired since the last entry. Returns False if none."""
+        """Queue a history entry for newly expired timers and finished threads. Returns False if there are none."""
         log = self.clock.log
         if log is None:
             return False
@@ -188,7 +188,7 @@ class Recorder:
         return True
 
     def announce(self) -> bool:
-        """Record in the parent scope, at most once, that this scope's step has begun. Returns True if it did so now."""
+        """Record this step's start in the history of the enclosing job or step. Returns True if this call did so."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
             return False
         self._parent.note_open(self._step, b"")
@@ -205,7 +205,7 @@ class Recorder:
         self._journal.add_barrier(self.put(replace(entry, ended=position)))
 
     def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
-        """Record an event of the whole scope, such as a cancellation, and advance the scope's position to it."""
+        """Record an event of the whole job or step, such as a cancellation, and advance the history position to it."""
         self.note_wakeups()
         mark = self._mark(outcome, began)
         self.turn = self._last_turn
@@ -218,7 +218,7 @@ class Recorder:
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 
     def rewind(self, error: BaseException) -> bool:
-        """Record that the scope's body has raised.
+        """Record that the job or step has raised.
 
         Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
 

@@ -1,4 +1,4 @@
-"""``Scope``: the operations of a job's body or of one step's body, as its code starts and awaits them."""
+"""``Scope``: runs or replays the operations (steps, sleeps and so on) that one job or step starts."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class Scope:
                 SCOPE.reset(scope_token)
 
     def close(self) -> None:
-        """Mark the scope's body as ended. Operations that are still running continue until the job ends."""
+        """Mark the job's or step's code as ended. Operations that are still running continue until the job ends."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -155,7 +155,7 @@ class Scope:
         return self._names.take(identity).text
 
     def key_for(self, identity: bytes, operation: Work) -> str:
-        """Return the key that ``next_key(identity)`` gives on its Nth call, where N is the operation's occurrence."""
+        """Return the Nth key that ``next_key(identity)`` gives, if this is the Nth of several identical operations."""
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
@@ -225,7 +225,10 @@ class Scope:
         self._recorder.note_open(operation, data)
 
     def rewind(self, error: BaseException) -> bool:
-        """Record that the body has raised. Returns False if a retry would repeat a step with an unstorable result."""
+        """Record that the job or step has raised.
+
+        Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
+        """
         return not self._is_set_up or self._recorder.rewind(error)
 
     def unreplayed(self) -> list[Entry]:
@@ -375,7 +378,8 @@ class Scope:
         """Return the operation's recorded outcome, if any, and set its ``alias`` and ``opened`` attributes."""
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
-            # The format 4 name was released by another task's failed try, so its entry is not this operation's.
+            # ``legacy_name`` (the name in storage format 4) was taken over from a failed try in another task. The
+            # history entry under that name therefore belongs to a different operation.
             operation.legacy_name = None
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
@@ -464,7 +468,7 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Record that an operation starts, if a race among timers or tasks may have led the code to it.
+        """Record an operation's start, if the code may have chosen it because of which timer or task came first.
 
         Otherwise, the race could end differently after a crash, although the operation has already had its effects.
         """

@@ -38,8 +38,8 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-# A sync step's thread keeps running after a timeout. A scope watches the arguments of at most this many such steps,
-# because each one slows every operation.
+# A synchronous step's thread keeps running after a timeout, and may still change its arguments. A job or step watches
+# at most this many such steps for changes, because each one slows every operation.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
@@ -88,7 +88,7 @@ class Baseline:
 
 
 class WatchedObjects:
-    """The mutable objects that the steps of one scope have as arguments, each with a snapshot of its contents."""
+    """The mutable objects that one job or step has passed to its steps, each with a snapshot of its contents."""
 
     def __init__(self, parent: WatchedObjects | None) -> None:
         self.baselines: dict[int, Baseline] = {}  # by the id of the object
@@ -96,7 +96,7 @@ class WatchedObjects:
         self.parent = parent
 
     def is_shared(self, value: object) -> bool:
-        """Whether concurrent steps have shared an object, in this scope or an enclosing one."""
+        """Whether concurrent steps have shared an object, in this job or step or an enclosing one."""
         baseline = self.baselines.get(id(value))
         return (baseline is not None and baseline.is_shared) or (
             self.parent is not None and self.parent.is_shared(value)
@@ -140,7 +140,7 @@ class ArgumentWatch:
                     self._join(baseline, (other._name, *path))
 
     def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
-        """The baselines of these values and of all nested objects. Missing baselines are created."""
+        """Return the ``Baseline`` (snapshot) of each value and each nested object, creating any that are missing."""
         baselines = self._objects.baselines
         found = {}
         for path, value, is_optional in pending:
@@ -203,13 +203,16 @@ class ArgumentWatch:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def finish(self, room_bytes: int) -> bytes:
-        """Return a finished step's encoded changes. Omit the patches while another finished step is storing them."""
+        """Return the encoded changes that a finished step has made to its arguments.
+
+        If another finished step shares a changed object, only a hash of the changes is included for now.
+        """
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
         return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
 
     def record(self, room_bytes: int, problem: str = TOO_LARGE) -> bytes:
-        """The encoded ``RecordedChanges``, or no bytes if nothing has changed."""
+        """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
         changed = self._changed()
         if not changed:
             return b""
@@ -299,7 +302,7 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
-        # The result is unused. The call caches the restored contents in ``_present``, where ``advance`` reads them.
+        # Call this only for its side effect: it caches the restored contents in ``_present`` for ``advance``.
         self._patches(self._changed())
 
     def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:

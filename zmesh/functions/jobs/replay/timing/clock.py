@@ -23,7 +23,8 @@ MICROSECONDS: Final = 1_000_000  # per second
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-# A timer that the job's code sets with ``call_later`` or ``call_at`` has this kind. All further kinds are timeouts.
+# This is the kind of a timer that the job's code sets with ``call_later`` or ``call_at``. Any kind other than these
+# three is a timeout.
 CALLBACK: Final = "callback"
 
 
@@ -39,7 +40,7 @@ class Wakeup:
         self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # a delay may be infinite
         self.due_us = 0  # the due time on the replay's clock
         self.call = call
-        # If the scope waits for nothing else, the wakeup cannot race with anything, and is not recorded.
+        # If the job or step waits for nothing else, the wakeup cannot race with anything, and is not recorded.
         self.is_alone = is_alone
         self.is_due = False  # the timer has expired, or the thread has returned, in real time
         self.has_fired = False
@@ -59,7 +60,7 @@ class Wakeup:
 
 
 class ScopeClock:
-    """The microseconds for which a scope has run, over all attempts. No two readings are equal.
+    """The microseconds for which a job or step has run, over all attempts. No two readings are equal.
 
     During a replay, the clock moves only when the replay moves it. Then it continues from the last recorded time.
     """
@@ -69,8 +70,8 @@ class ScopeClock:
         # An exact replay fires the recorded wakeups. An approximate one fires timers by their due times instead.
         self.is_exact = False
         self.is_closed = False
-        # This becomes true when the scope starts its first operation. Before that, a timer cannot race with an outcome,
-        # so timers fire without the usual pause of ``SETTLE_TICKS`` between them.
+        # This becomes true when the job or step starts its first operation. Before that, a timer cannot race with an
+        # outcome, so timers fire without the usual pause of a few event loop iterations between them.
         self.has_operations = False
         # This is true while operations wait for the replay. Timeouts then do not fire in real time, so that a slow
         # replay cannot time out a step that originally succeeded.
@@ -157,7 +158,7 @@ class ScopeClock:
         """
         self._is_outcome_waiting = True
         try:
-            while self._is_settling:  # noqa: ASYNC110  # that takes a few iterations, and no time
+            while self._is_settling:  # noqa: ASYNC110  # this ends within a few event loop iterations
                 await asyncio.sleep(0)
         finally:
             self._is_outcome_waiting = False

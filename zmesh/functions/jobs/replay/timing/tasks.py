@@ -38,7 +38,7 @@ ORDINAL_BITS: Final = 20
 
 
 class TaskTree:
-    """The running tasks of one scope."""
+    """The running tasks of one job or step."""
 
     def __init__(self, clock: ScopeClock, seed: str) -> None:
         """``seed`` is mixed into each task's hash, so that tasks of different jobs do not collide in asyncio's sets."""
@@ -51,7 +51,7 @@ class TaskTree:
 
     @property
     def is_sequential(self) -> bool:
-        """Whether the scope has a single task and no pending timer or thread, so that nothing can race."""
+        """Whether the job or step has a single task and no pending timer or thread, so that nothing can race."""
         return len(self.running) == 1 and not self.clock.has_pending
 
     @property
@@ -207,7 +207,8 @@ def _asyncio_frames() -> list[FrameType] | None:
             frames.append(frame)
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This is zmesh's wrapper of a job's task, reached if the task only runs ``asyncio.sleep(1)``.
+            # This frame is zmesh's wrapper of a job's task. The task runs an asyncio coroutine, such as ``sleep``,
+            # directly, so the stack has no frame of the user's code.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -284,8 +285,8 @@ class LoopHooks:
     def create_future(self) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
-        # A task that awaits a ``_StableFuture`` can count as idle. Libraries use ``Event`` and ``Condition`` to wait
-        # for I/O, which must not count as idle, so those get an ordinary future.
+        # A task that awaits a ``_StableFuture`` may be considered idle, meaning that it is not waiting for I/O.
+        # Libraries do wait for I/O through ``Event`` and ``Condition``, so those get an ordinary future.
         if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
             return self._create_future()
         return _StableFuture(self._loop, task, frames[-1].f_code.co_name)

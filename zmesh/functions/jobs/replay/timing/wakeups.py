@@ -40,7 +40,7 @@ decode_wakeups: Final = msgspec.msgpack.Decoder(list[WakeupGroup]).decode
 
 
 class WakeupLog:
-    """Collects the timers that expired and the threads that finished since a scope's last history entry.
+    """Collects the timers that expired and the threads that finished since the last history entry.
 
     To bound its size, the log keeps only the latest ``MAX_ORDERED_GROUPS`` groups in order, and counts the older ones.
     """
