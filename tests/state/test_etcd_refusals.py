@@ -134,12 +134,13 @@ async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> Non
 @in_loop
 async def test_a_watch_of_a_slow_etcd_gets_more_time_for_half_a_minute_after_a_timeout() -> None:
     now = 0.0
+    may_answer = asyncio.Event()
 
     async def authenticate(_request):
         return web.json_response({"token": "x"})
 
     async def watch(_request):
-        await asyncio.sleep(1.5)
+        await may_answer.wait()
         return web.Response(text="{}\n")
 
     async def first_line(client):
@@ -151,10 +152,13 @@ async def test_a_watch_of_a_slow_etcd_gets_more_time_for_half_a_minute_after_a_t
         with pytest.raises(MemberUnavailable):
             await first_line(store.gateway)
         now = 29.0
-        assert await first_line(store.gateway) == b"{}"
+        patient = asyncio.create_task(first_line(store.gateway))
+        await asyncio.sleep(0)
         now = 31.0
         with pytest.raises(MemberUnavailable):
             await first_line(store.gateway)
+        may_answer.set()
+        assert await patient == b"{}"
 
     await _served({"/v3/auth/authenticate": authenticate, "/v3/watch": watch}, use, lambda: now, 0.0)
 

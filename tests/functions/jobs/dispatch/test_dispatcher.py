@@ -88,6 +88,11 @@ async def tapped(node, *, loses=None):
         del channel.send
 
 
+def supplies_to(worker, sent):
+    payloads = [payload for node_id, service, payload in sent if (node_id, service) == (worker, Service.JOBS)]
+    return [msgspec.msgpack.decode(each, type=tuple[str, str, str, Supply])[-1] for each in payloads]
+
+
 @computes
 @pytest.mark.parametrize(("options", "writes"), [({}, 3), ({"rate_limit": "10/s"}, 4), ({"concurrency_key": ()}, 4)])
 @directed
@@ -186,9 +191,7 @@ async def test_offers_are_buffered_only_while_eight_workers_are_claiming(mesh):
                 await store.call(spawn_many, 30)
                 await asyncio.sleep(0.27)
                 assert sorted(work.started) == sorted(3 * "aj")
-        to_last = [payload for node_id, service, payload in sent if (node_id, service) == ("j", Service.JOBS)]
-        supplies = [msgspec.msgpack.decode(each, type=tuple[str, str, str, Supply])[-1] for each in to_last]
-        assert max(len(supply.offers) for supply in supplies) >= 2
+        assert max(len(supply.offers) for supply in supplies_to("j", sent)) >= 2
         await asyncio.sleep(0.3)
         assert len(work.started) == 30
 
@@ -322,6 +325,17 @@ async def test_concurrency_key_holds_for_arguments_that_the_dispatcher_cannot_de
     jobs = [await spawn(store, new, customer, bytes(size)) for customer in (7, 7, 7, 8)]
     ends = sorted([await store.call(job.result) for job in jobs])
     assert [round(end - ends[0]) for end in ends] == [0, 0, 1, 2]
+
+
+@computes
+@directed
+async def test_job_with_a_concurrency_key_is_offered_once_with_that_key(mesh):
+    work = Work(concurrency_key="seconds")
+    store, a, _ = await workers_of(mesh, work.function, "ab")
+    async with tapped(a) as sent:
+        for _ in range(4):
+            await store.call((await spawn(store, work.function)).result)
+    assert [bool(offer.concurrency_key) for supply in supplies_to("b", sent) for offer in supply.offers] == [True] * 2
 
 
 validator_may_return = threading.Event()
