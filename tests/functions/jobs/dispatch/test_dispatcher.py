@@ -172,26 +172,26 @@ async def test_job_waits_for_only_one_of_several_stalled_workers(mesh):
 
 @computes
 @directed
-async def test_offers_are_buffered_only_while_eight_workers_are_claiming(mesh):
+async def test_offers_are_buffered_only_while_four_workers_are_claiming(mesh):
     work = Work(concurrency=32)
-    store, a, *_ = await workers_of(mesh, work.function, "abcdefghij")
+    store, a, *_ = await workers_of(mesh, work.function, "abcdef")
 
     async def spawn_many(count):
         for _ in range(count):
             await store.network.remote(work.function).spawn()
 
-    await asyncio.gather(*(store.call(spawn_many, 1) for _ in range(20)))
+    await asyncio.gather(*(store.call(spawn_many, 1) for _ in range(12)))
     await asyncio.sleep(0.05)
-    assert sorted(work.started) == sorted(2 * "abcdefghij")
+    assert sorted(work.started) == sorted(2 * "abcdef")
     await asyncio.sleep(0.3)
     for _ in range(2):
         work.started.clear()
         async with tapped(a) as sent:
-            with mesh.paused(*"bcdefghi"):
+            with mesh.paused(*"bcde"):
                 await store.call(spawn_many, 30)
                 await asyncio.sleep(0.27)
-                assert sorted(work.started) == sorted(3 * "aj")
-        assert max(len(supply.offers) for supply in supplies_to("j", sent)) >= 2
+                assert sorted(work.started) == sorted(5 * "af")
+        assert max(len(supply.offers) for supply in supplies_to("f", sent)) >= 2
         await asyncio.sleep(0.3)
         assert len(work.started) == 30
 

@@ -26,7 +26,7 @@ MAX_OFFER_S: Final = 2.0
 ACTIVE_S: Final = 0.5
 # While this many workers have yet to claim what they were offered, further offers are buffered, for at most
 # ``MAX_BUFFER_S``.
-MAX_CLAIMING_WORKERS: Final = 8
+MAX_CLAIMING_WORKERS: Final = 4
 MAX_BUFFER_S: Final = 0.25
 
 
