@@ -54,6 +54,11 @@ def test_work_is_done_once_when_no_thread_can_start(monkeypatch):
     assert done == [1, 2]
 
 
+def without_docstrings(path):
+    """A docstring's example may show a program that has a pool of its own."""
+    return re.sub(r'(?s)""".*?"""', "", path.read_text("utf-8"))
+
+
 def test_no_part_of_a_node_relies_on_a_pool():
     root = Path(zmesh.__file__).parent
     programs = ("gateway", "testing", "tools")  # their main thread outlives them
@@ -64,6 +69,6 @@ def test_no_part_of_a_node_relies_on_a_pool():
     found = [
         path
         for path in files
-        if path.relative_to(root).parts[0] not in programs and pools.search(path.read_text("utf-8"))
+        if path.relative_to(root).parts[0] not in programs and pools.search(without_docstrings(path))
     ]
     assert not found, "use zmesh.base.process.threads: Python closes pools before atexit functions run"

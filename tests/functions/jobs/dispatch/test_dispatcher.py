@@ -56,6 +56,8 @@ async def election_of(network):
 async def workers_of(mesh, function, names="abc"):
     """The store's node and idle workers, of which the first is the dispatcher."""
     store, *workers = await nodes_of(mesh, *names)
+    # Workers that start before the store has a leader would all enter the election at the same time.
+    await store.call(store.network.state.strong("key").get)
     for worker in workers:
         await serve(worker, function)
         await asyncio.sleep(0.5)
@@ -181,7 +183,8 @@ async def test_offers_are_buffered_only_while_four_workers_are_claiming(mesh):
             await store.network.remote(work.function).spawn()
 
     await asyncio.gather(*(store.call(spawn_many, 1) for _ in range(12)))
-    await asyncio.sleep(0.05)
+    # Two rounds of claims need far less than the 0.25 s after which buffered offers are sent anyway.
+    await asyncio.sleep(0.15)
     assert sorted(work.started) == sorted(2 * "abcdef")
     await asyncio.sleep(0.3)
     for _ in range(2):
