@@ -254,7 +254,7 @@ site: $(VENV)/.installed-docs
 .PHONY: compare
 compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
-	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write perf/results/comparison.md --draw docs/images/comparison
+	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write perf/results/comparison.md --draw perf/results/comparison
 	$(BIN)/python perf/functions.py --json perf/results/functions.json
 	$(BIN)/python perf/jobs.py --json perf/results/jobs.json
 

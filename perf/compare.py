@@ -13,7 +13,7 @@ options. Servers write nothing to disk. Only zmesh has the receiver acknowledge 
 
 ``--json FILE`` stores the results, and keeps those of cases that are not measured again. ``--runs 0`` uses only stored
 results. ``--write perf/results/comparison.md`` writes the tables, with the API that each library uses.
-``--draw docs/images/comparison`` draws the chart, and downloads matplotlib to do so.
+``--draw perf/results/comparison`` draws the chart, and downloads matplotlib to do so.
 """
 
 from __future__ import annotations

@@ -110,8 +110,10 @@ class InitialSync:
         if left_s <= 0:
             return 0.0
         own = self._registry.table.own
-        local = [record for record in self._registry.records_up() if own and record.machine == own.record.machine]
-        return left_s if any(record.via for record in local) else 0.0
+        for record in self._registry.records_up():
+            if record.via and own and record.machine == own.record.machine:
+                return left_s
+        return 0.0
 
     async def wait(self) -> None:
         """Wait until the expected nodes have been met, or have had enough time."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from math import inf
 from typing import Final, Protocol
 
@@ -220,15 +220,14 @@ class StoreBudget:
             self._measurements.pop(timeout_s).set()
         return self.usage
 
-    @asynccontextmanager
-    async def admit(self, size: int, timeout_s: float) -> AsyncIterator[str]:
-        """Reserve bytes while a block writes new work. Yields "" if they fit, and otherwise the cause and remedy.
+    async def admit(self, size: int, timeout_s: float) -> AbstractContextManager[str]:
+        """Reserve bytes while a block writes new work: ``with await budget.admit(size, timeout_s) as refusal``.
 
-        Raises ``MinorityPartition``. What a running job writes always fits.
+        ``refusal`` is "" if the bytes fit, and otherwise the cause and remedy. What a running job writes always fits.
+        Raises ``MinorityPartition``. Every write passes here, and ``asynccontextmanager`` would slow it measurably.
         """
         if not size or (self._jobs is not None and self._jobs.is_in_job()):
-            yield ""
-            return
+            return nullcontext("")
         size += KEY_BYTES
         is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR
         if is_outdated and self._is_etcd:
@@ -236,14 +235,14 @@ class StoreBudget:
         if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
             await self.measure(timeout_s)
         if self._exceeds(size):
-            yield self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more")
-            return
+            return nullcontext(self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more"))
         self._in_flight_bytes += size
-        try:
-            yield ""
-        finally:
-            self._in_flight_bytes -= size
-            self._unmeasured_bytes += size
+        return _Reservation(self, size)
+
+    def release(self, size: int) -> None:
+        """End a reservation, whose bytes may now be in the store."""
+        self._in_flight_bytes -= size
+        self._unmeasured_bytes += size
 
     def is_growth(self, before: bytes | None, after: bytes) -> bool:
         """Whether a full store refuses to replace a value with another. ``before`` is None for a new key.
@@ -257,3 +256,19 @@ class StoreBudget:
 
     async def close(self) -> None:
         await self._tasks.close()
+
+
+class _Reservation:
+    """Releases the bytes that ``StoreBudget.admit`` has reserved at the end of a ``with`` block."""
+
+    __slots__ = ("_budget", "_size")
+
+    def __init__(self, budget: StoreBudget, size: int) -> None:
+        self._budget = budget
+        self._size = size
+
+    def __enter__(self) -> str:
+        return ""
+
+    def __exit__(self, *_exception: object) -> None:
+        self._budget.release(self._size)

@@ -311,7 +311,7 @@ class ActorHost:
         budget = self._router.store.budget
         size = len(data) if budget.is_growth(state.cached or None, data) else 0
         try:
-            async with budget.admit(size, TIMEOUT_S) as refusal:
+            with await budget.admit(size, TIMEOUT_S) as refusal:
                 if refusal:
                     return self._not_applied(call, MinorityPartition(refusal))
                 await state.save(self._runner.states, data)

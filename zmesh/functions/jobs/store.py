@@ -294,7 +294,7 @@ class JobStore(ABC):
         """Store a new job with its arguments. Returns False if the id is taken. Raises ``BacklogFull``."""
         try:
             size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
-            async with self.strong.budget.admit(size, self.timeout_s) as refusal:
+            with await self.strong.budget.admit(size, self.timeout_s) as refusal:
                 if not refusal:
                     return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments),), parent)
             if await self.value(self.keys.status + job_id) is None:
@@ -305,7 +305,7 @@ class JobStore(ABC):
 
     async def _check_budget(self, job_id: str) -> None:
         """Raise ``BacklogFull`` if the store has no room for a retried or scheduled job."""
-        async with self.strong.budget.admit(ENDED_JOB_BYTES, self.timeout_s) as refusal:
+        with await self.strong.budget.admit(ENDED_JOB_BYTES, self.timeout_s) as refusal:
             if refusal:
                 raise BacklogFull(f"cannot queue job {job_id!r} of {self.function}: {refusal}")
 

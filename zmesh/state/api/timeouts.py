@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple
 
 from zmesh.base.limits import DefaultTimeout
@@ -16,15 +15,20 @@ FIRST_VALUE_S: Final = 30.0
 TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 
 
-@contextmanager
-def marking_user_timeout(timeout_s: float | None) -> Iterator[None]:
-    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
-    try:
-        yield
-    except MinorityPartition as error:
-        if timeout_s is not None and not isinstance(timeout_s, DefaultTimeout):
+class _UserTimeoutMarker(AbstractContextManager[object, None]):
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, MinorityPartition):
             error.has_user_timeout = True
-        raise
+
+
+# Every read and write enters one of these context managers. They have no state, so all operations share them.
+_MARKER: Final = _UserTimeoutMarker()
+_NO_MARKER: Final = nullcontext()
+
+
+def marking_user_timeout(timeout_s: float | None) -> AbstractContextManager[object, None]:
+    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
+    return _NO_MARKER if timeout_s is None or isinstance(timeout_s, DefaultTimeout) else _MARKER
 
 
 class WatchTimeout(NamedTuple):

@@ -266,8 +266,13 @@ class StrongStore(ABC):
         writer: Transactor | None = None,
     ) -> TxnDone:
         """Like ``change``, within the store's budget. The keys that it writes are deleted after ``ttl_s``."""
-        puts = [each for each in txn.then if isinstance(each, Put) and not each.key.startswith(RESERVED_KEYS)]
-        async with self.budget.admit(sum(len(put.key) + len(put.value) for put in puts), timeout_s) as refusal:
+        puts = []
+        size = 0
+        for operation in txn.then:
+            if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
+                puts.append(operation)
+                size += len(operation.key) + len(operation.value)
+        with await self.budget.admit(size, timeout_s) as refusal:
             if refusal:
                 for put in puts:
                     before = None
@@ -275,13 +280,13 @@ class StrongStore(ABC):
                         before = await self.value(put.key, timeout_s)
                     if self.budget.is_growth(None if before is None else before.value, put.value):
                         raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
-            return await self._commit(txn, timeout_s, fence, ttl_s, writer or self)
+            if ttl_s is None:
+                return await change(writer or self, txn.compares, txn.then, timeout_s, fence)
+            return await self._commit_with_ttl(txn, timeout_s, fence, ttl_s, writer or self)
 
-    async def _commit(
-        self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None, writer: Transactor
+    async def _commit_with_ttl(
+        self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float, writer: Transactor
     ) -> TxnDone:
-        if ttl_s is None:
-            return await change(writer, txn.compares, txn.then, timeout_s, fence)
         deadline = self.clock() + timeout_s
         while True:
             lease = (await self.grant(_checked_ttl(ttl_s), timeout_s, lambda: None)).lease_id

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
@@ -164,15 +164,24 @@ class StrongClient(StrongStore):
         if self.absence:
             await self._fail_for_absence()
         deadline = self._deadline(timeout_s)
-        operations = (*command.then, *command.else_) if isinstance(command, Txn) else ()
-        size = sum([len(each.value) for each in operations if isinstance(each, Put)])
-        async with self._reserve(self._uploads, size, deadline) if size > LARGE_BYTES else nullcontext(), self._slots:
+        size = _upload_bytes(command)
+        if size <= LARGE_BYTES:
+            return await self._execute_in_session(command, deadline)
+        async with self._reserve(self._uploads, size, deadline):
+            return await self._execute_in_session(command, deadline)
+
+    async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: Deadline) -> Result:
+        async with self._slots:
             while True:
                 session = await self._open_session(deadline)
                 if session.is_full and self._requests.remaining_s(deadline) > 0:
                     await asyncio.sleep(FULL_SESSION_S)
                     continue
-                result, sent = await self._execute_in(session, command, deadline)
+                numbered = session.begin(command)
+                try:
+                    result, sent = await self._request(SubmitCommands, encode_command(numbered), deadline)
+                finally:
+                    del session.open[numbered.sequence]
                 if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
                 if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and sent == 1:
@@ -183,19 +192,6 @@ class StrongClient(StrongStore):
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
                     )
-
-    async def _execute_in(
-        self, session: _Session, command: Txn | GrantLease | RevokeLease, deadline: Deadline
-    ) -> tuple[Result, int]:
-        number = session.next
-        session.next = session.next + 1
-        session.open[number] = None
-        try:
-            answered = next(iter(session.open))
-            data = encode_command(SessionCommand(session.lease.lease_id, number, answered, command))
-            return await self._request(SubmitCommands, data, deadline)
-        finally:
-            del session.open[number]
 
     async def _request(self, kind: Submit, data: bytes, deadline: Deadline) -> tuple[Result, int]:
         """Returns the result, and how often the request was sent. A deferred result is fetched when there is room."""
@@ -465,9 +461,25 @@ class _Session:
         """Whether so many commands have overtaken a slow one that the store would refuse the next."""
         return self.next - next(iter(self.open), self.next) >= WINDOW
 
+    def begin(self, command: Txn | GrantLease | RevokeLease) -> SessionCommand:
+        """Give a command the next number. The caller removes it from ``open`` once it no longer awaits the answer."""
+        number = self.next
+        self.next += 1
+        self.open[number] = None
+        return SessionCommand(self.lease.lease_id, number, next(iter(self.open)), command)
+
     def end(self) -> None:
         """Mark the session as over, because its lease ended. The next command begins another one."""
         self.is_over = True
+
+
+def _upload_bytes(command: Txn | GrantLease | RevokeLease) -> int:
+    size = 0
+    if isinstance(command, Txn):
+        for operation in (*command.then, *command.else_):
+            if isinstance(operation, Put):
+                size += len(operation.value)
+    return size
 
 
 def _status(node_id: str, description: GroupDescription) -> StrongStatus:
