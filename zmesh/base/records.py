@@ -83,9 +83,12 @@ class VoterPreference(enum.IntEnum):
 class AuthorityPart(enum.IntEnum):
     """Whether a node can certify others. This needs no proof: what the node signs proves itself."""
 
-    NONE = 0  # cannot certify
-    SHARE = 1  # has a delegation from the root CA
-    FOUNDING = 2  # has the root CA key
+    NONE = 0
+    """The node cannot issue certificates."""
+    SHARE = 1
+    """The node has a delegation from the root CA."""
+    FOUNDING = 2
+    """The node has the root CA key."""
 
 
 class RelayPart(enum.IntEnum):

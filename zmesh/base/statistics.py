@@ -16,57 +16,100 @@ from zmesh.base.public import exported_from
 class Counters(msgspec.Struct):
     """The counters of a node since it joined. Each undelivered message is in a ``lost`` or ``dropped`` counter."""
 
-    messages_sent: int = 0  # records handed to a session or to a local agent
-    messages_delivered: int = 0  # records handed to an agent of this node
-    messages_published: int = 0  # messages to groups, and broadcasts
-    bytes_sent: int = 0  # on the data plane, before encryption
-    bytes_received: int = 0  # on the data plane, after decryption
-    frames_sent: int = 0  # each carries one or more messages
-    frames_received: int = 0  # each carries one or more messages
-    frames_resent: int = 0  # after a connection broke
-    acks_sent: int = 0  # frames that carried only an acknowledgement
-    probes_sent: int = 0  # to a peer that has acknowledged nothing for a while
-    handlers_failed: int = 0  # handlers that raised
-    handlers_cancelled: int = 0  # handlers that were stopped, because no requester was waiting or the node left
-    requests_timed_out: int = 0  # no answer came before the deadline
-    requests_cancelled: int = 0  # cancelled by the requesting task before the answer came
-    late_replies: int = 0  # answers that came after their request had ended
-    unwanted_replies: int = 0  # an iterating agent answered a request that had been given up: not sent
-    # requests by capability
-    requests_failed_over: int = 0  # idempotent requests sent to another agent because the first was lost
-    requests_hedged: int = 0  # requests sent to a second agent because the first was slow
-    hedges_won: int = 0  # requests that the second agent answered first
-    breakers_opened: int = 0  # agents that failed so often that they were skipped for a while
-    queued_moved: int = 0  # messages to queues that went to another member because the first was lost
-    # messages that were not delivered, by cause
-    lost_peer_lost: int = 0  # unacknowledged when the session ended
-    lost_unknown_agent: int = 0  # the node exists, but the agent does not
-    lost_expired: int = 0  # the ttl ran out in a queue
-    lost_cancelled: int = 0  # a request that was given up, or whose requester was lost, while it waited in a queue
-    lost_agent_closed: int = 0  # waiting in the queue of an agent that was closed
-    lost_overflow: int = 0  # the agent's mailbox was full
-    lost_handler_error: int = 0  # the handler raised, and the message is not redelivered
-    lost_topic_gap: int = 0  # published while this node lagged too far behind
-    lost_lagging_subscriber: int = 0  # the same loss as counted by the publisher: subscribers that it gave up
-    lost_dead_letter: int = 0  # durable: the handler failed too often; the message is kept as a dead letter
-    lost_damaged: int = 0  # durable: the data read from the disk differs from the data written
-    dead_letter_dropped: int = 0  # durable: the oldest dead letters, when there were more than the limit
-    retained_evicted: int = 0  # messages retained for late joiners, and dropped early because of a limit
-    # durable messages
-    durable_stored: int = 0  # by ``send(..., durable=True)`` on this node
-    durable_kept: int = 0  # received and stored for agents of this node
-    durable_handled: int = 0  # by handlers of this node
-    durable_duplicates: int = 0  # received again after they were stored
-    # frames that were dropped
+    messages_sent: int = 0
+    """Messages, requests and replies that were queued for another node or passed to a local agent."""
+    messages_delivered: int = 0
+    """Messages that were passed to an agent of this node."""
+    messages_published: int = 0
+    """Messages that were published to groups or broadcast."""
+    bytes_sent: int = 0
+    """Bytes sent on the data plane, counted before encryption."""
+    bytes_received: int = 0
+    """Bytes received on the data plane, counted after decryption."""
+    frames_sent: int = 0
+    """Frames sent. A frame carries one or more messages."""
+    frames_received: int = 0
+    """Frames received. A frame carries one or more messages."""
+    frames_resent: int = 0
+    """Frames that were sent again after a connection broke."""
+    acks_sent: int = 0
+    """Frames that carried only an acknowledgement."""
+    probes_sent: int = 0
+    """Probes sent to peers that had acknowledged nothing for a while."""
+    handlers_failed: int = 0
+    """Handlers that raised an exception."""
+    handlers_cancelled: int = 0
+    """Handlers that were stopped, because no requester was waiting or the node left."""
+    requests_timed_out: int = 0
+    """Requests that got no reply before their deadline."""
+    requests_cancelled: int = 0
+    """Requests that their caller cancelled before the reply arrived."""
+    late_replies: int = 0
+    """Replies that arrived after their request had ended."""
+    unwanted_replies: int = 0
+    """Replies by agents without a handler that were not sent, because the caller had stopped waiting."""
+    requests_failed_over: int = 0
+    """Idempotent requests that were sent to another agent because the first agent was lost."""
+    requests_hedged: int = 0
+    """Requests sent to a second agent because the first was slow."""
+    hedges_won: int = 0
+    """Hedged requests that the second agent answered first."""
+    breakers_opened: int = 0
+    """How often a circuit breaker opened, so that a failing agent was skipped for a while."""
+    queued_moved: int = 0
+    """Messages to queues that went to another member because the first was lost."""
+    lost_peer_lost: int = 0
+    """Messages that were still unacknowledged when the session with their receiver ended."""
+    lost_unknown_agent: int = 0
+    """Messages that were lost because their node exists, but their agent does not."""
+    lost_expired: int = 0
+    """Messages whose time to live expired in a queue."""
+    lost_cancelled: int = 0
+    """Queued requests that were dropped because their caller had stopped waiting or was lost."""
+    lost_agent_closed: int = 0
+    """Messages that were in an agent's mailbox when the agent was closed."""
+    lost_overflow: int = 0
+    """Messages that were dropped because the agent's mailbox was full."""
+    lost_handler_error: int = 0
+    """Messages whose handler raised an exception, and that are not redelivered."""
+    lost_topic_gap: int = 0
+    """Published messages that this node missed because it lagged too far behind."""
+    lost_lagging_subscriber: int = 0
+    """Losses by subscribers that lagged too far behind, as counted by this node as their publisher."""
+    lost_dead_letter: int = 0
+    """Durable messages that became dead letters because their handler failed too often."""
+    lost_damaged: int = 0
+    """Durable messages that were found corrupted on the disk."""
+    dead_letter_dropped: int = 0
+    """Dead letters that were deleted, oldest first, because there were more than the limit."""
+    retained_evicted: int = 0
+    """Messages retained for late joiners, and dropped early because of a limit."""
+    durable_stored: int = 0
+    """Durable messages that this node stored for sending."""
+    durable_kept: int = 0
+    """Durable messages that this node received and stored for its agents."""
+    durable_handled: int = 0
+    """Durable messages that this node's agents have handled."""
+    durable_duplicates: int = 0
+    """Durable messages that arrived again after they had been stored."""
     dropped_duplicate: int = 0
-    dropped_gap: int = 0  # they will be sent again
-    dropped_stale: int = 0  # from a past incarnation
-    dropped_malformed: int = 0  # they violated the protocol
-    dropped_wrong_version: int = 0  # of a protocol version that this node does not support
-    dropped_posted: int = 0  # durable batches for a node that stores none; the sender still has them
-    dropped_unauthenticated: int = 0  # without an authenticated sender
-    connections_cut: int = 0  # because the peer violated the protocol
-    lost_refused: int = 0  # messages that the mesh's policy does not allow
+    """Frames that were dropped because they had already been received."""
+    dropped_gap: int = 0
+    """Frames that were dropped because an earlier frame was missing. They will be sent again."""
+    dropped_stale: int = 0
+    """Frames that were dropped because they belong to an earlier incarnation of a node."""
+    dropped_malformed: int = 0
+    """Frames that were dropped because they violated the protocol."""
+    dropped_wrong_version: int = 0
+    """Frames that were dropped because this node does not support their protocol version."""
+    dropped_posted: int = 0
+    """Batches of durable messages that were dropped because this node stores none. The sender keeps them."""
+    dropped_unauthenticated: int = 0
+    """Frames that were dropped because their sender was not authenticated."""
+    connections_cut: int = 0
+    """Connections that were closed because the peer violated the protocol."""
+    lost_refused: int = 0
+    """Messages that the mesh's policy does not allow."""
 
     def frozen(self) -> Statistics:
         """A copy that does not change."""
@@ -153,30 +196,51 @@ class DurationCounter:
 class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass could not, a Struct can
     """A frozen snapshot: a node's counters since it joined, and its present work."""
 
-    handlers_running: int = 0  # handlers that have started and not returned
-    messages_queued: int = 0  # messages that wait for a handler of this node, or to be read by an agent
-    unacknowledged: int = 0  # messages and answers from here without an acknowledgement
-    peers_connected: int = 0  # nodes with an open connection for messages
-    durable_outbox_bytes: int = 0  # durable messages stored here until their receivers have stored or handled them
-    durable_inbox_bytes: int = 0  # durable messages that wait here for handlers
-    is_strong_leader: bool = False  # it leads the nodes that store the strong keys
-    is_strong_follower: bool = False  # it stores the strong keys too, and knows the leader
-    is_strong_leaderless: bool = False  # it stores the strong keys too, but knows no leader: strong calls may fail
-    # The time from a request to its answer. If several answers arrive together, one is measured and counted for all.
-    # Streams, and requests with ``on_progress`` or ``idle_timeout_s``, are left out.
+    handlers_running: int = 0
+    """Handlers that have started and not returned."""
+    messages_queued: int = 0
+    """Messages that wait for a handler of this node, or to be read by an agent."""
+    unacknowledged: int = 0
+    """Messages and replies that this node has sent, and that are not yet acknowledged."""
+    peers_connected: int = 0
+    """Nodes with an open connection for messages."""
+    durable_outbox_bytes: int = 0
+    """The size of the durable messages that are kept until their receivers have stored or handled them."""
+    durable_inbox_bytes: int = 0
+    """The size of the durable messages that wait for this node's handlers."""
+    is_strong_leader: bool = False
+    """Whether this node is the leader of the Raft store."""
+    is_strong_follower: bool = False
+    """Whether this node has a replica of the Raft store, and follows a leader."""
+    is_strong_leaderless: bool = False
+    """Whether this node has a replica of the Raft store, but knows no leader. Calls to the store may fail."""
     request_times: Durations = Durations()
-    # how late the event loop ran a timer, measured up to 50 times per second, and once per second when idle
+    """The latency of requests, except streams and requests with ``on_progress`` or ``idle_timeout_s``.
+
+    If several replies arrive together, one is measured and counted for all.
+    """
     loop_delays: Durations = Durations()
-    nodes_missing: int = 0  # nodes that cannot be reached from this one: see ``network.coordinator.status()``
-    is_in_minority: bool = False  # too few of the nodes with the strong keys can be reached: strong calls are refused
-    refused_by_policy: int = 0  # messages and other acts that the policy in force has refused here
-    refused_if_enforced: int = 0  # those that were allowed, and that an observed policy would have refused
-    refused_connections: int = 0  # connections and handshakes of programs that are not members, or are revoked
-    audit_unsigned_s: int = 0  # the age of this node's oldest entry in the audit log that no other node has signed
-    lost_superseded: int = 0  # replaced by a newer one, for a member of a group that wants only the newest
-    lost_too_large: int = 0  # published, and larger than a subscribed node takes
-    jobs_done: int = 0  # jobs that have returned on this node
-    jobs_failed: int = 0  # jobs that have failed on this node, after all their retries
+    """How late the event loop ran a timer, measured up to 50 times per second, and once per second when idle."""
+    nodes_missing: int = 0
+    """Nodes that cannot be reached from this one: see ``network.coordinator.status()``."""
+    is_in_minority: bool = False
+    """Whether a majority of the Raft voters is unreachable, so that calls to the Raft store are refused."""
+    refused_by_policy: int = 0
+    """Messages and other operations that the enforced policy has refused on this node."""
+    refused_if_enforced: int = 0
+    """Operations that were allowed, but that the observed policy would have refused."""
+    refused_connections: int = 0
+    """Connections and handshakes that were refused because the peer is not a member, or is revoked."""
+    audit_unsigned_s: int = 0
+    """The age of this node's oldest entry in the audit log that no other node has signed."""
+    lost_superseded: int = 0
+    """Messages for a latest-only subscriber that were replaced by newer messages."""
+    lost_too_large: int = 0
+    """Published messages that exceeded the size limit of a subscribed node."""
+    jobs_done: int = 0
+    """Jobs that have returned on this node."""
+    jobs_failed: int = 0
+    """Jobs that have failed on this node, after all their retries."""
 
 
 # A superseded message is dropped at its receiver's request, and is no sign of a fault.

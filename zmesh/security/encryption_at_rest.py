@@ -40,10 +40,14 @@ from zmesh.security.crypto.keys import write_private
 class EncryptedFiles(Struct, frozen=True):
     """The files that were encrypted. ``remaining`` has those that could not be, each with the reason."""
 
-    key_file: str  # the path of the file with the key
-    key_id: str  # identifies the key without revealing it
-    files: tuple[str, ...]  # those that were encrypted
-    remaining: tuple[str, ...] = ()  # those that are still readable, each with the reason
+    key_file: str
+    """The path of the file with the key."""
+    key_id: str
+    """Identifies the key without revealing it."""
+    files: tuple[str, ...]
+    """The files that were encrypted."""
+    remaining: tuple[str, ...] = ()
+    """The files that are still unencrypted, each with the reason."""
 
 
 def encrypt_mesh(directory: Path) -> EncryptedFiles:

@@ -17,17 +17,22 @@ MAX_NAMED: Final = 10  # machines in one sentence
 class Unreached(Struct, frozen=True):
     """A node or a machine that was not reached, or did not do its part."""
 
-    node_id: str  # its name
-    cause: Cause  # "off" also stands for a machine that is cut off; "not_asked" means that no node runs here
-    detail: str  # for people: what that means, and what to do
+    node_id: str
+    """The node's name."""
+    cause: Cause
+    """Why the node was not reached. "off" includes partitions, and "not_asked" means that no local node runs."""
+    detail: str
+    """An explanation of the cause, and what to do."""
 
 
 @exported_from("zmesh.security")
 class Reach(Struct, frozen=True):
     """Where an act on the mesh has taken effect."""
 
-    reached: tuple[str, ...] = ()  # the nodes that have confirmed it
-    unreached: tuple[Unreached, ...] = ()  # the others that it concerns
+    reached: tuple[str, ...] = ()
+    """The nodes that have confirmed the change or answered the query."""
+    unreached: tuple[Unreached, ...] = ()
+    """The nodes that should have responded, but did not."""
 
     @property
     def is_complete(self) -> bool:

@@ -41,8 +41,10 @@ class Delay:
     Values are rounded to nanoseconds, so that the last bit of the C library's logarithm does not decide a simulation.
     """
 
-    name: str  # for people
-    table: tuple[float, ...] = field(repr=False)  # in seconds
+    name: str
+    """A description of the distribution."""
+    table: tuple[float, ...] = field(repr=False)
+    """The delays from which the simulator draws, in seconds."""
 
     @classmethod
     def fixed(cls, seconds: float) -> Delay:
@@ -99,14 +101,22 @@ _UNIT_EXPONENTIAL: Final = tuple(-math.log1p(-(i + 0.5) / QUANTILES) for i in ra
 class Conditions(Struct, frozen=True):
     """How a link treats messages in one direction. ``loss``, ``duplicate`` and ``reorder`` are probabilities."""
 
-    delay: Delay  # from sending to arriving
-    loss: float = 0.0  # the share of messages that is lost
-    duplicate: float = 0.0  # the share that comes twice
-    reorder: float = 0.0  # these may arrive out of order; all others keep their order, as on one TCP connection
-    reorder_s: float = 0.0  # how late a reordered message is at most
-    bytes_per_s: float | None = None  # None: no limit
-    is_cut: bool = False  # nothing sent now arrives
-    is_clogged: bool = False  # what is sent now arrives when the clog is over, all at once
+    delay: Delay
+    """The time from sending a message until it arrives."""
+    loss: float = 0.0
+    """The fraction of messages that are lost."""
+    duplicate: float = 0.0
+    """The fraction of messages that arrive twice."""
+    reorder: float = 0.0
+    """The fraction of messages that may arrive out of order. The others keep their order, as with TCP."""
+    reorder_s: float = 0.0
+    """The longest extra delay of a reordered message."""
+    bytes_per_s: float | None = None
+    """The bandwidth, or None for no limit."""
+    is_cut: bool = False
+    """Whether all messages that are sent now are lost."""
+    is_clogged: bool = False
+    """Whether messages are held back. They all arrive at once when the clog ends."""
 
     @property
     def is_plain(self) -> bool:
@@ -114,9 +124,11 @@ class Conditions(Struct, frozen=True):
         return not (self.duplicate or self.reorder or self.bytes_per_s or self.is_cut or self.is_clogged)
 
 
-LAN: Final = Conditions(Delay.uniform(0.0002, 0.002))  # 0.2 to 2 ms, and nothing is lost
+LAN: Final = Conditions(Delay.uniform(0.0002, 0.002))
+"""A network with delays of 0.2 to 2 ms, which loses nothing."""
 TROUBLING_LOSS: Final = 0.3  # of all messages: more than protocols must tolerate
-EVERYONE: Final[tuple[str, ...] | None] = None  # for the sources or targets of a ``Rule``
+EVERYONE: Final[tuple[str, ...] | None] = None
+"""Selects all hosts as the sources or targets of a ``Rule``."""
 
 
 @exported_from("zmesh.testing")
@@ -126,16 +138,26 @@ class Rule(Struct, frozen=True):
     Several rules may cover a link; their effects add up.
     """
 
-    sources: tuple[str, ...] | None = EVERYONE  # whose messages it changes
-    targets: tuple[str, ...] | None = EVERYONE  # to whom
-    cut: bool = False  # nothing arrives
-    clog: bool = False  # everything arrives when the rule ends
-    loss: float = 0.0  # the share of messages that is lost
-    duplicate: float = 0.0  # the share that comes twice
-    reorder: float = 0.0  # the share that may come out of order
-    reorder_s: float = 0.0  # how late those come at most
-    delay: Delay | None = None  # in place of what it was
-    bytes_per_s: float | None = None  # at most
+    sources: tuple[str, ...] | None = EVERYONE
+    """The senders whose messages the rule affects."""
+    targets: tuple[str, ...] | None = EVERYONE
+    """The receivers whose messages the rule affects."""
+    cut: bool = False
+    """Whether all messages are lost."""
+    clog: bool = False
+    """Whether messages are held back until the rule ends."""
+    loss: float = 0.0
+    """The fraction of messages that are lost."""
+    duplicate: float = 0.0
+    """The fraction of messages that arrive twice."""
+    reorder: float = 0.0
+    """The fraction of messages that may arrive out of order."""
+    reorder_s: float = 0.0
+    """The longest extra delay of a reordered message."""
+    delay: Delay | None = None
+    """A delay that replaces the network's own delay."""
+    bytes_per_s: float | None = None
+    """A limit on the bandwidth."""
 
     @property
     def is_trouble(self) -> bool:
@@ -188,12 +210,18 @@ SECTOR_BYTES: Final = 512  # what a disk writes whole or not at all
 class DiskConditions(Struct):
     """How a disk behaves now. Errors are probabilities for each call."""
 
-    sync_s: float = 0.0  # what a sync costs the process
-    capacity_bytes: int | None = None  # full beyond this
-    write_error: float = 0.0  # EIO
-    read_error: float = 0.0  # EIO
-    sync_error: float = 0.0  # EIO; what was written since the last sync may or may not be there
-    torn: float = 0.5  # of the unsynced writes that reach the disk at a power-off, those that reach it in part
+    sync_s: float = 0.0
+    """How long a sync blocks the process."""
+    capacity_bytes: int | None = None
+    """The size at which the disk is full, or None for no limit."""
+    write_error: float = 0.0
+    """The probability that a write fails with EIO."""
+    read_error: float = 0.0
+    """The probability that a read fails with EIO."""
+    sync_error: float = 0.0
+    """The probability that a sync fails with EIO. The writes since the last sync may then be lost."""
+    torn: float = 0.5
+    """The probability that an unsynced write that survives a power failure survives only in part."""
 
 
 class _Inode(Struct):
@@ -224,7 +252,8 @@ class Disk:
 
     def __init__(self, chance: random.Random, spend: Callable[[float], None]) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.conditions = DiskConditions()  # a ``DiskConditions``, to be replaced
+        self.conditions = DiskConditions()
+        """The disk's speed, capacity and error rates. Assign a new ``DiskConditions`` to change them."""
         self._rng = chance
         self._spend = spend  # time of the process
         self._entries: dict[str, _Inode] = {}
@@ -372,7 +401,8 @@ class DiskFile:
     def __init__(self, disk: Disk, name: str, inode: _Inode) -> None:
         """Internal. Only zmesh creates these objects."""
         self._disk = disk
-        self.name = name  # its name in the directory
+        self.name = name
+        """The file's name in its directory."""
         self.inode = inode
         """Internal."""
 

@@ -45,7 +45,8 @@ class QueueSnapshot(Struct, frozen=True, kw_only=True):
     unacknowledged: int
     """Messages, requests and answers that the other side has not acknowledged."""
 
-    is_connected: bool  # Whether there is a connection.
+    is_connected: bool
+    """Whether there is a connection."""
 
 
 @exported_from("zmesh.testing")
@@ -107,9 +108,11 @@ class NodeSnapshot(Struct, frozen=True, kw_only=True):
     open_streams: int = 0
     """Streams, and requests with ``on_progress`` or ``idle_timeout_s``, that this node's agents have open."""
 
-    groups: GroupsSnapshot | None = None  # what it retains and receives of groups
+    groups: GroupsSnapshot | None = None
+    """The node's sources of broadcasts and published messages."""
 
-    state: StateSnapshot | None = None  # shared state
+    state: StateSnapshot | None = None
+    """The node's part of the shared state."""
 
     def incidents_of(self, kind: str) -> list[Incident]:
         """The incidents of one kind, "journal_failed" for example."""

@@ -25,8 +25,8 @@ from zmesh.testing.conditions import EVERYONE, Conditions, Delay, Rule, between,
 from zmesh.testing.world import Host, LivenessFailure, SimulationFailure, World, WorldStatistics
 
 End = Callable[[], None]
-# How a fault of your own begins: ``begin(world, fault)`` returns a function that ends it, or None.
 Begin = Callable[[World, "Fault"], End | None]
+"""Starts a custom fault: ``begin(world, fault)`` returns a function that ends the fault, or None."""
 PLAIN_DELAY_S: Final = (0.0002, 0.002)
 
 
@@ -34,29 +34,46 @@ PLAIN_DELAY_S: Final = (0.0002, 0.002)
 class Fault(Struct, frozen=True):
     """One thing that goes wrong. ``for_s`` is 0 for faults that happen at once; ``amount`` depends on the kind."""
 
-    kind: str  # as in ``Draw``
-    at: float  # when it begins, in seconds from the start
-    for_s: float  # how long it lasts
-    hosts: tuple[str, ...]  # the hosts that it affects
-    amount: float = 0.0  # seconds, a share or bytes
+    kind: str
+    """The kind of fault. docs/reference/testing.md lists the kinds."""
+    at: float
+    """When the fault begins, in seconds from the start."""
+    for_s: float
+    """How long the fault lasts."""
+    hosts: tuple[str, ...]
+    """The hosts that the fault affects."""
+    amount: float = 0.0
+    """The fault's severity, as seconds, a fraction or bytes, depending on its kind."""
 
 
 @exported_from("zmesh.testing")
 class Scenario(Struct, frozen=True):
     """One run: its network, its clocks and its faults. The seed also decides everything random in it."""
 
-    subject: str  # its name
-    seed: int  # from which all else was drawn
-    nodes: int  # how many
-    fault_s: float  # of the safety phase
-    settle_s: float  # within which all must be well again, once everything is healed
-    delay_s: tuple[float, float] = PLAIN_DELAY_S  # minimum and mean
-    loss: float = 0.0  # the share of messages that is lost
-    duplicate: float = 0.0  # the share that comes twice
-    reorder: float = 0.0  # the share that may come out of order
-    skew_s: float = 0.0  # wall clocks are wrong by up to so much
-    drift: float = 0.0  # clocks run fast or slow by up to this share
-    faults: tuple[Fault, ...] = ()  # what goes wrong, and when
+    subject: str
+    """The name of the system under test."""
+    seed: int
+    """The random seed from which the scenario was generated."""
+    nodes: int
+    """The number of nodes."""
+    fault_s: float
+    """The duration of the safety phase, in which faults occur."""
+    settle_s: float
+    """The time within which the system must converge after all faults have ended."""
+    delay_s: tuple[float, float] = PLAIN_DELAY_S
+    """The minimum and the mean delay of a message."""
+    loss: float = 0.0
+    """The fraction of messages that are lost."""
+    duplicate: float = 0.0
+    """The fraction of messages that arrive twice."""
+    reorder: float = 0.0
+    """The fraction of messages that may arrive out of order."""
+    skew_s: float = 0.0
+    """The largest error of a wall clock."""
+    drift: float = 0.0
+    """The largest fraction by which a clock runs fast or slow."""
+    faults: tuple[Fault, ...] = ()
+    """What goes wrong, and when."""
 
     @property
     def conditions(self) -> Conditions:
@@ -72,13 +89,16 @@ class Draw(Struct, frozen=True):
     ``befalls`` is the number of hosts that a fault hits: 1, 2 for a pair, 0 for a random number, -1 for all.
     """
 
-    kind: str  # docs/reference/testing.md lists them
-    befalls: int = 1  # how many hosts
-    for_s: tuple[float, float] = (0.0, 0.0)  # minimum and maximum
-    amount: tuple[float, float] = (0.0, 0.0)  # minimum and maximum
+    kind: str
+    """The kind of fault. docs/reference/testing.md lists the kinds."""
+    befalls: int = 1
+    """The number of hosts that the fault affects."""
+    for_s: tuple[float, float] = (0.0, 0.0)
+    """The minimum and maximum duration of the fault."""
+    amount: tuple[float, float] = (0.0, 0.0)
+    """The minimum and maximum of ``Fault.amount``."""
 
 
-# Faults that outlast a node's time limits, or take back what it knew: add them to the ``draws`` of a subject.
 LASTING_FAULTS: Final = (
     Draw("long_pause", 1, (45.0, 150.0)),
     Draw("empty_disk", 1, (0.1, 5.0)),
@@ -86,35 +106,51 @@ LASTING_FAULTS: Final = (
     Draw("clock_back", 1, (0.1, 5.0), (10.0, 86_400.0)),
     Draw("disk_full", 1, (1.0, 20.0), (0.0, 2000.0)),
 )
+"""Faults that outlast a node's timeouts, or that roll back its data. Add them to a subject's ``draws``."""
 
 
 @exported_from("zmesh.testing")
 class Settings(Struct, frozen=True):
     """What a subject must endure: how many nodes, for how long, and which faults."""
 
-    subject: str  # its name
-    draws: tuple[Draw, ...]  # the kinds of faults that may come
-    nodes: int = 5  # how many
-    fault_s: float = 120.0  # for how long faults come
-    settle_s: float = 30.0  # within which all must be well afterwards
-    faults_per_minute: float = 10.0  # on average
-    max_loss: float = 0.05  # of each message, all the time
-    max_duplicate: float = 0.0  # of each message
-    max_reorder: float = 0.0  # of each message
-    max_skew_s: float = 2.0  # of wall clocks
-    max_drift: float = 0.001  # of all clocks, as a fraction
+    subject: str
+    """The name of the system under test."""
+    draws: tuple[Draw, ...]
+    """The kinds of faults that may occur."""
+    nodes: int = 5
+    """The number of nodes."""
+    fault_s: float = 120.0
+    """The duration of the safety phase, in which faults occur."""
+    settle_s: float = 30.0
+    """The time within which the system must converge after all faults have ended."""
+    faults_per_minute: float = 10.0
+    """The average rate of faults."""
+    max_loss: float = 0.05
+    """The largest fraction of messages that a scenario loses, even while there is no fault."""
+    max_duplicate: float = 0.0
+    """The largest fraction of messages that arrive twice."""
+    max_reorder: float = 0.0
+    """The largest fraction of messages that arrive out of order."""
+    max_skew_s: float = 2.0
+    """The largest error of a wall clock."""
+    max_drift: float = 0.001
+    """The largest fraction by which a clock runs fast or slow."""
 
 
 @exported_from("zmesh.testing")
 class Subject:
     """What is tested. Subclass it, and give it ``settings``. ``kinds`` may add kinds of faults of its own."""
 
-    settings: ClassVar[Settings]  # what it must endure
-    kinds: ClassVar[Mapping[str, Begin]] = {}  # further kinds of faults, by name
+    settings: ClassVar[Settings]
+    """The faults and network conditions that the system must tolerate."""
+    kinds: ClassVar[Mapping[str, Begin]] = {}
+    """Custom kinds of faults, by name."""
 
     def __init__(self, world: World, scenario: Scenario) -> None:
-        self.world = world  # to add hosts to
-        self.scenario = scenario  # what is being run
+        self.world = world
+        """The world to which the subject adds its hosts."""
+        self.scenario = scenario
+        """The scenario that is running."""
 
     def build(self) -> None:
         """Add the hosts, named by ``names_of``, start them, and add checkers with ``world.watch``."""
@@ -143,13 +179,20 @@ COLLECT_AFTER: Final = 50_000  # a simulation makes many objects and few cycles:
 class Outcome:
     """The result of one run. ``digest`` is a fingerprint of all that happened, up to the failure if there was one."""
 
-    scenario: Scenario  # what was run
-    digest: str  # equal for equal runs
-    statistics: WorldStatistics  # what was counted
-    failure: str = ""  # the kind of failure and what it says
-    ended_at: float = 0.0  # simulated time
-    settled_s: float = 0.0  # from the healing to the convergence
-    place: str = field(default="", compare=False)  # of an exception: the last lines of its traceback
+    scenario: Scenario
+    """The scenario that was run."""
+    digest: str
+    """A hash of the run, which is equal for identical runs."""
+    statistics: WorldStatistics
+    """The run's counts of events and messages."""
+    failure: str = ""
+    """The kind of failure and its message, or "" if the run passed."""
+    ended_at: float = 0.0
+    """The simulated time at which the run ended."""
+    settled_s: float = 0.0
+    """The time from the end of all faults until the system converged."""
+    place: str = field(default="", compare=False)
+    """The last lines of the traceback, if the failure was an exception."""
 
     @property
     def is_failure(self) -> bool:

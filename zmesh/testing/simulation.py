@@ -37,7 +37,8 @@ class Place:
 
     def __init__(self, host: Host, inbox: asyncio.Queue[tuple[str, Any]], run: int, planes: SimulatedPlanes) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.planes = planes  # for networks of one's own making: ``AgentNetwork(config, place.planes)``
+        self.planes = planes
+        """The simulated environment, for creating your own node: ``AgentNetwork(config, place.planes)``."""
         self._network: AgentNetwork | None = None
         self._host = host
         self._inbox = inbox

@@ -340,8 +340,10 @@ SLACK_S: Final = 2.0  # after the failure, since the next simplification may del
 class Shrunk(Struct, frozen=True):
     """The outcome of the smallest failing scenario found, and how many trials that took."""
 
-    outcome: Outcome  # of the smallest scenario
-    trials: int  # how many were run
+    outcome: Outcome
+    """The outcome of the smallest scenario that still fails."""
+    trials: int
+    """The number of scenarios that were tried."""
 
 
 @exported_from("zmesh.testing")

@@ -33,12 +33,16 @@ __tracebackhide__ = True  # pytest shows the frames of users' tests and programs
 class SimulationFailure(AssertionError):
     """A property does not hold. ``at`` is simulated time in seconds."""
 
-    kind = "failure"  # in words
+    kind = "failure"
+    """The name of this kind of failure, for messages."""
 
     def __init__(self, what: str, *, at: float, host: str = "") -> None:
-        self.what = what  # the property that does not hold
-        self.at = at  # simulated time, in seconds
-        self.host = host  # the name of the host; empty if it concerns none
+        self.what = what
+        """The property that does not hold."""
+        self.at = at
+        """The simulated time of the failure, in seconds."""
+        self.host = host
+        """The name of the affected host, or "" if the failure concerns no single host."""
         where = f" at {host}" if host else ""
         super().__init__(f"{self.kind}, {at:.6f} s{where}: {what}")
 
@@ -47,14 +51,16 @@ class SimulationFailure(AssertionError):
 class SafetyViolation(SimulationFailure):
     """Something happened that must never happen."""
 
-    kind = "safety violation"  # in words
+    kind = "safety violation"
+    """The name of this kind of failure, for messages."""
 
 
 @exported_from("zmesh.testing")
 class LivenessFailure(SimulationFailure):
     """All faults were healed, and what must happen then did not, within its bound."""
 
-    kind = "liveness failure"  # in words
+    kind = "liveness failure"
+    """The name of this kind of failure, for messages."""
 
 
 @exported_from("zmesh.testing")
@@ -65,7 +71,8 @@ class Checker:
     """
 
     def __init__(self, world: World) -> None:
-        self.world = world  # the world that is checked
+        self.world = world
+        """The world that is checked."""
 
     def observed(self, host: Host, observation: Any) -> None:
         """A process reported something."""
@@ -78,13 +85,20 @@ class Checker:
 class WorldStatistics(Struct, frozen=True):
     """Counters of a simulation."""
 
-    events: int  # inputs of all hosts
-    sent: int  # messages
-    sent_bytes: int  # as their senders gave them
-    received: int  # messages that arrived
-    lost: int  # by chance, or cut off
-    duplicated: int  # messages that came twice
-    unreachable: int  # messages to nobody, or to a host that was down
+    events: int
+    """The number of events that the world has run."""
+    sent: int
+    """The number of messages sent."""
+    sent_bytes: int
+    """The total size of the sent messages, as their senders stated it."""
+    received: int
+    """Messages that arrived."""
+    lost: int
+    """Messages that were lost at random or in a partition."""
+    duplicated: int
+    """Messages that came twice."""
+    unreachable: int
+    """Messages to nobody, or to a host that was down."""
 
 
 # -- the world ---------------------------------------------------------------------------------------------------------
@@ -104,22 +118,28 @@ class World:
     """
 
     def __init__(self, seed: int, *, conditions: Conditions = LAN, full_trace: bool = False) -> None:
-        self.seed = seed  # determines all randomness
-        self.now = 0.0  # true time, in seconds
+        self.seed = seed
+        """The seed that determines all randomness."""
+        self.now = 0.0
+        """The true simulated time in seconds, from which the hosts' clocks may differ."""
         self.queue: list[Event] = []
         """Internal."""
         self.next_order = itertools.count().__next__
         """Internal."""
-        self.hosts: dict[str, Host] = {}  # by name, in the order in which they were added
-        self.network = Network(self, conditions)  # ``apply`` and ``lift`` rules, ``is_cut``
+        self.hosts: dict[str, Host] = {}
+        """The hosts by name, in the order in which they were added."""
+        self.network = Network(self, conditions)
+        """The simulated network. Use its ``apply`` and ``lift`` methods to start and end a ``Rule``."""
         self.trace = Trace()
         """Internal."""
-        self.events = 0  # how many there were
+        self.events = 0
+        """The number of events that have run."""
         self.graveyard: list[Process] = []
         """Internal. Dead processes whose remaining code must not continue to run."""
         self._failure: SafetyViolation | None = None
         self._full_trace = full_trace
-        self.observers: list[Checker] = []  # the checkers that get the observations of processes
+        self.observers: list[Checker] = []
+        """The checkers that get the observations of processes."""
         self._steppers: list[Checker] = []
 
     # -- building ------------------------------------------------------------------------------------------------------
@@ -349,13 +369,16 @@ class Host:
 
     def __init__(self, world: World, number: int, name: str, program: Callable[[Host], Process]) -> None:
         """Internal. Only zmesh creates these objects."""
-        self.world = world  # that it is in
+        self.world = world
+        """The world that contains this host."""
         self.number = number
         """Internal."""
         self.name = self.identity = self.address = name
         """Internal."""
-        self.clock = Clock()  # its clocks
-        self.process: Process | None = None  # None while it is down
+        self.clock = Clock()
+        """The host's clocks."""
+        self.process: Process | None = None
+        """The running process, or None while the host is down."""
         self.links: dict[str, SimulatedLink] = {}
         """Internal. The host's links, by address."""
         self.streams: list[Stream] = []
@@ -379,16 +402,20 @@ class Host:
         """Internal. The program that runs at the next start."""
         self.newer: Callable[[Host], Process] | None = None
         """Internal. The program's next version, for the fault ``upgrade``."""
-        self.rulings: Any = None  # of the mesh's authority, that it has stored: see ``testing.authority``
-        self.founded_group = b""  # the Raft store that it has begun; it stays, like the keys
-        self.replica_lock: tuple[Host, int] | None = None  # the host and run that have locked its Raft replica
+        self.rulings: Any = None
+        """The rulings of the mesh's CA that this host has stored. See ``testing.authority``."""
+        self.founded_group = b""
+        """The id of the Raft group that this host has founded. Like the host's keys, it survives restarts."""
+        self.replica_lock: tuple[Host, int] | None = None
+        """The host, and the number of its run, that has locked this host's Raft replica."""
         self.run = 0
         """Internal. How many processes have been started on this host."""
         self.armed = NEVER
         """Internal. The deadline of the host's earliest timer in the event queue."""
         self.inbox: deque[Waiting] | None = None
         """Internal. The inputs that wait while the process is paused or busy."""
-        self.is_paused = False  # whether its inputs wait
+        self.is_paused = False
+        """Whether the host is suspended, so that its inputs are queued."""
         self.changed_at = -NEVER
         """Internal. When the process was last stopped, restarted or resumed."""
         self._timed_out_at = -NEVER
@@ -626,7 +653,8 @@ class Process:
     """
 
     def __init__(self, host: Host) -> None:
-        self.host = host  # through which it sends, observes and reads its clock
+        self.host = host
+        """The host through which the process sends messages, reports observations and reads the time."""
 
     def start(self, now: float) -> None:
         """The first input."""
@@ -671,7 +699,8 @@ class MachineProcess(Process):
 
     def __init__(self, host: Host, machine: Machine) -> None:
         super().__init__(host)
-        self.machine = machine  # what it runs
+        self.machine = machine
+        """The state machine that this process runs."""
         self.next_deadline = machine.next_deadline  # type: ignore[method-assign]  # bound once: asked after every input
         """Internal."""
 
@@ -1111,9 +1140,12 @@ class Stream:
         """Internal. Only zmesh creates these objects."""
         self.is_lasting = is_lasting
         """Internal. Whether the stream is a session, which does not break while both processes live."""
-        self.source = source  # the host that has opened it
-        self.address = address  # of the other side
-        self.is_open = False  # whether what is sent may arrive
+        self.source = source
+        """The host that opened the stream."""
+        self.address = address
+        """The address of the other end."""
+        self.is_open = False
+        """Whether the stream is connected, so that messages can arrive."""
         self.drop = 0.0
         """Internal. The fraction of messages that the open stream loses, as a full receive queue would."""
         self._opened = opened

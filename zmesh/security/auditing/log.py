@@ -64,45 +64,83 @@ class AuditEvent(enum.StrEnum):
     """The kinds of events in the audit log."""
 
     CONNECTION_REFUSED = "connection.refused"
+    """A connection or handshake was refused."""
     MEMBER_JOINED = "member.joined"
+    """A node joined the mesh."""
     MEMBER_RESTARTED = "member.restarted"
+    """A node restarted."""
     MEMBER_LEFT = "member.left"
-    MEMBER_LOST = "member.lost"  # the node fell silent
-    MEMBER_RETURNED = "member.returned"  # the node responded again
+    """A node shut down gracefully."""
+    MEMBER_LOST = "member.lost"
+    """A node stopped responding."""
+    MEMBER_RETURNED = "member.returned"
+    """A lost node responded again."""
     MEMBER_REVOKED = "member.revoked"
+    """A machine was revoked."""
     MEMBER_REINSTATED = "member.reinstated"
-    MEMBER_FORGOTTEN = "member.forgotten"  # by ``zmesh forget``, or because another machine has got its name
+    """A machine's revocation was undone."""
+    MEMBER_FORGOTTEN = "member.forgotten"
+    """A machine was removed by ``zmesh forget``, or because another machine took its name."""
     ROLES_CHANGED = "member.roles_changed"
+    """A machine's roles were changed."""
     AUTHORITY_GIVEN = "authority.given"
+    """A machine became a delegated CA."""
     AUTHORITY_TAKEN = "authority.taken"
+    """A machine's delegation was withdrawn."""
     INVITATION_MADE = "invitation.made"
-    INVITATION_USED = "invitation.used"  # a machine was admitted
+    """An invitation was created."""
+    INVITATION_USED = "invitation.used"
+    """A machine was admitted with an invitation."""
     INVITATION_WITHDRAWN = "invitation.withdrawn"
-    CERTIFICATE_ISSUED = "certificate.issued"  # by the authority on this machine
-    CERTIFICATE_RENEWED = "certificate.renewed"  # a node has a new certificate
+    """An invitation was withdrawn."""
+    CERTIFICATE_ISSUED = "certificate.issued"
+    """The CA on this machine issued a certificate."""
+    CERTIFICATE_RENEWED = "certificate.renewed"
+    """A node has a new certificate."""
     POLICY_APPLIED = "policy.applied"
+    """A new access policy took effect."""
     POLICY_REFUSED = "policy.refused"
-    REQUEST_REFUSED = "request.refused"  # by the policy: a message, a key, a lock ...
+    """A node did not accept a new access policy."""
+    REQUEST_REFUSED = "request.refused"
+    """The access policy refused an operation, such as sending a message or taking a lock."""
     MAINTENANCE_BEGUN = "maintenance.begun"
+    """Maintenance mode began."""
     MAINTENANCE_ENDED = "maintenance.ended"
+    """Maintenance mode ended."""
     NODE_DRAINED = "node.drained"
+    """A node was drained."""
     DEAD_LETTERS_REPLAYED = "dead_letters.replayed"
+    """Dead letters were queued for delivery again."""
     DEAD_LETTERS_PURGED = "dead_letters.purged"
+    """Dead letters were deleted."""
     BACKUP_MADE = "backup.made"
+    """A backup was created."""
     BACKUP_RESTORED = "backup.restored"
-    STORE_RECOVERED = "store.recovered"  # by ``zmesh raft recover``; ``target`` is the replica that was used
-    COMMAND = "command"  # an administrative command on the files of this machine, such as restoring a backup
-    INCIDENT = "incident"  # anything else that the node reports
+    """A backup was restored."""
+    STORE_RECOVERED = "store.recovered"
+    """``zmesh raft recover`` rebuilt the Raft store. ``target`` is the replica that it used."""
+    COMMAND = "command"
+    """An administrative command, such as restoring a backup, ran on this machine's files."""
+    INCIDENT = "incident"
+    """The node reported an incident that has no event of its own."""
     NODE_STARTED = "node.started"
+    """This node started."""
     NODE_STOPPED = "node.stopped"
-    # Events of the log itself:
-    COUNTERSIGNED = "log.countersigned"  # another node has signed the end of this log
-    WITNESSED = "log.witnessed"  # this node has signed the end of another node's log
-    REWOUND = "log.rewound"  # another node's log does not continue from an entry that was countersigned
-    TRIMMED = "log.trimmed"  # ``target`` is the last entry that was removed, because the log had reached its limit
-    REPAIRED = "log.repaired"  # a process had died while it was writing
-    LOST = "log.lost"  # ``count`` entries could not be written
-    ACCEPTED = "log.accepted"  # an administrator has ended a damaged log, of this machine or of another
+    """This node stopped."""
+    COUNTERSIGNED = "log.countersigned"
+    """Another node signed the end of this log."""
+    WITNESSED = "log.witnessed"
+    """This node has signed the end of another node's log."""
+    REWOUND = "log.rewound"
+    """Another node's log does not continue from an entry that was countersigned."""
+    TRIMMED = "log.trimmed"
+    """The log reached its size limit, so old entries were removed. ``target`` is the last removed entry."""
+    REPAIRED = "log.repaired"
+    """The log was repaired, because a process had died while writing to it."""
+    LOST = "log.lost"
+    """``count`` entries could not be written."""
+    ACCEPTED = "log.accepted"
+    """An administrator has ended a damaged log, of this machine or of another."""
 
     @property
     def is_signature(self) -> bool:
@@ -114,18 +152,30 @@ class AuditEvent(enum.StrEnum):
 class AuditEntry(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """An entry of the audit log. No field contains the payload of a message, or a secret."""
 
-    number: int = 0  # its position in the log, from 1 on
-    at_ms: int  # ms since the epoch, by this machine's clock
-    event: AuditEvent  # what happened
-    node: str = ""  # the node that wrote the entry; "" for a command that works on this machine's files
-    who: str = ""  # who acted: a node, or "user NAME" of this machine
-    key: str = ""  # the fingerprint of the key by which ``who`` is known
-    target: str = ""  # whom or what the event concerns
-    outcome: str = ""  # "allowed", "refused", "failed", or "" if there was nothing to decide
-    rule: str = ""  # the rule that decided
-    detail: str = ""  # an explanation
-    count: int = 1  # the number of equal events that the entry stands for
-    proof: bytes = b""  # the signature, for a countersignature
+    number: int = 0
+    """The entry's position in the log, starting at 1."""
+    at_ms: int
+    """When the event happened, in milliseconds since the epoch on this machine's clock."""
+    event: AuditEvent
+    """What happened."""
+    node: str = ""
+    """The node that wrote the entry, or "" for a command that works on this machine's files."""
+    who: str = ""
+    """Who acted: a node, or "user NAME" of this machine."""
+    key: str = ""
+    """The fingerprint of the key by which ``who`` is known."""
+    target: str = ""
+    """Whom or what the event concerns."""
+    outcome: str = ""
+    """One of "allowed", "refused" and "failed", or "" if there was nothing to decide."""
+    rule: str = ""
+    """The rule that decided."""
+    detail: str = ""
+    """An explanation."""
+    count: int = 1
+    """The number of equal events that the entry stands for."""
+    proof: bytes = b""
+    """The signature, for a countersignature."""
 
 
 class AuditHeader(Struct, frozen=True, forbid_unknown_fields=True):
@@ -173,9 +223,12 @@ def acting_user() -> str:
 class LogEnd(Struct, frozen=True):
     """The last entry of a log, which other nodes countersign."""
 
-    log: str  # identifies the log
-    number: int  # of the entry
-    hash: str  # of the entry, which covers all before it
+    log: str
+    """The log's id."""
+    number: int
+    """The number of the last entry."""
+    hash: str
+    """The hash of the last entry, which also covers all earlier entries."""
 
 
 class _Tail(Struct):
@@ -196,7 +249,8 @@ class AuditFiles:
 
     def __init__(self, mesh_directory: Path, *, limit_bytes: int = LIMIT_BYTES) -> None:
         """Does not touch the disk."""
-        self.directory = mesh_directory / DIRECTORY  # where the files are
+        self.directory = mesh_directory / DIRECTORY
+        """The directory that contains the log's files."""
         self._limit_bytes = limit_bytes
         self._segment_bytes = min(SEGMENT_BYTES, limit_bytes // 4)
         self._tail: _Tail | None = None
@@ -681,11 +735,16 @@ def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
 class AuditQuery(Struct, frozen=True):
     """Selects entries of an audit log."""
 
-    words: tuple[str, ...] = ()  # all must occur, as whole words: a node, a key, an event, a reason
-    since_ms: int = 0  # not before, in ms since the epoch
-    until_ms: int = (1 << 63) - 1  # not after
-    refused: bool = False  # only refusals and failures
-    is_complete: bool = False  # include countersignatures, which are otherwise left out unless ``words`` has "log"
+    words: tuple[str, ...] = ()
+    """Whole words that must all occur in an entry, such as a node, a key, an event or a reason."""
+    since_ms: int = 0
+    """The earliest time of an entry, in milliseconds since the epoch."""
+    until_ms: int = (1 << 63) - 1
+    """The latest time of an entry, in milliseconds since the epoch."""
+    refused: bool = False
+    """Whether to select only refusals and failures."""
+    is_complete: bool = False
+    """Include countersignatures, which are otherwise left out unless ``words`` has "log"."""
 
     def has(self, entry: AuditEntry) -> bool:
         """Whether the entry matches the query."""
@@ -720,7 +779,11 @@ def _has_word(text: str, word: str) -> bool:
 class AuditFindings(Struct, frozen=True):
     """The result of a search in the audit log of one machine."""
 
-    node_id: str  # the node that has searched
-    entries: tuple[AuditEntry, ...] = ()  # the oldest first
-    trouble: str = ""  # why some or all entries are missing
-    unreached: Unreached | None = None  # if the log was not searched, or the answer is not complete
+    node_id: str
+    """The node that has searched."""
+    entries: tuple[AuditEntry, ...] = ()
+    """The matching entries, oldest first."""
+    trouble: str = ""
+    """Why some or all entries are missing."""
+    unreached: Unreached | None = None
+    """The reason if the log was not searched or the result is incomplete, and otherwise None."""

@@ -107,23 +107,32 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
 class AuditProblem(Struct, frozen=True):
     """The first problem in a log."""
 
-    number: int  # the entry at which it was found
-    file: str  # the file with that entry
-    text: str  # what is wrong
+    number: int
+    """The number of the entry at which the problem was found."""
+    file: str
+    """The file that contains the entry."""
+    text: str
+    """What is wrong."""
 
 
 @exported_from("zmesh.security")
 class AuditVerdict(Struct, frozen=True):
     """The result of a check. All entries before the problem are sound."""
 
-    first: int  # the first entry that is present; 0 in an empty log
-    last: int  # the last entry that is present
-    signed: int  # the last entry that a signature of another node covers; 0 for none
-    signers: tuple[str, ...]  # the nodes that have signed up to there
-    problem: AuditProblem | None = None  # None if all is sound
-    # nodes that have sent the signatures that they remember; without any, a cut-off end is not noticed
+    first: int
+    """The first entry that is present; 0 in an empty log."""
+    last: int
+    """The last entry that is present."""
+    signed: int
+    """The last entry that a signature of another node covers; 0 for none."""
+    signers: tuple[str, ...]
+    """The nodes that have signed the log up to the entry ``signed``."""
+    problem: AuditProblem | None = None
+    """What is wrong with the log, or None if it is intact."""
     asked: tuple[str, ...] = ()
-    beginning: str = ""  # if a damaged log came before this one: who has accepted that, when and why
+    """The nodes that sent the signatures that they remember. Without any, a truncated log goes unnoticed."""
+    beginning: str = ""
+    """If this log replaced a damaged log, who accepted the damage, when and why."""
 
 
 def check_log(

@@ -65,11 +65,16 @@ class UnknownNode(UsageError):
 class Outcome(Struct, frozen=True):
     """The result of a decision."""
 
-    rulings: tuple[Ruling, ...]  # the new rulings; the one about the given node comes first
-    must_join_again: tuple[str, ...] = ()  # members that only had a certificate by a delegation that is taken back
-    withdrawn: tuple[InvitationStatus, ...] = ()  # the invitations that this has ended
-    warnings: tuple[str, ...] = ()  # what else the administrator should know
-    reach: Reach = Reach()  # where it has taken effect; only a running node finds that out
+    rulings: tuple[Ruling, ...]
+    """The new rulings, starting with the ruling about the given node."""
+    must_join_again: tuple[str, ...] = ()
+    """The members whose only certificate came from a delegation that is now withdrawn."""
+    withdrawn: tuple[InvitationStatus, ...] = ()
+    """The invitations that the change has withdrawn."""
+    warnings: tuple[str, ...] = ()
+    """What else the administrator should know."""
+    reach: Reach = Reach()
+    """The nodes on which the change has taken effect. Only a running node can report this."""
 
     def concerns(self, machine: str) -> bool:
         """Whether the decision is incomplete until that machine has it."""

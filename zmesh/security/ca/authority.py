@@ -110,14 +110,22 @@ _ANOTHER = "get a new one with `zmesh invite` on the machine that created the me
 class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """The content of a join string."""
 
-    addresses: tuple[str, ...]  # "tcp://HOST:PORT" of nodes that can enrol, best first
-    gate_public: bytes  # Z85: the server key of the introduction port
-    authority_public: bytes  # Ed25519, 32 bytes
-    mesh: str  # the mesh's name
-    mesh_id: str  # 32 hexadecimal digits
-    invitation_id: bytes  # 16 bytes
-    secret: bytes  # 32 bytes
-    expires_ms: int  # by the authority's clock
+    addresses: tuple[str, ...]
+    """The "tcp://HOST:PORT" addresses of the nodes that can enrol a machine, best first."""
+    gate_public: bytes
+    """The public CURVE key of every node's introduction port, in Z85."""
+    authority_public: bytes
+    """The root CA's public Ed25519 key (32 bytes)."""
+    mesh: str
+    """The mesh's name."""
+    mesh_id: str
+    """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
+    invitation_id: bytes
+    """The invitation's id (16 bytes)."""
+    secret: bytes
+    """The secret that a joining machine must know (32 bytes)."""
+    expires_ms: int
+    """When the invitation expires, in milliseconds since the epoch on the CA's clock."""
 
     @property
     def label(self) -> str:
@@ -132,32 +140,45 @@ class EnrolRequest(Struct, frozen=True):
     It has no secret.
     """
 
-    invitation_id: bytes  # 16 bytes
-    name: str  # the name that the machine asks for
-    curve_public: bytes  # Z85
-    signing_public: bytes  # 32 bytes
-    proof: bytes  # 32 bytes
+    invitation_id: bytes
+    """The invitation's id (16 bytes)."""
+    name: str
+    """The name that the machine asks for."""
+    curve_public: bytes
+    """The node's public CURVE key, encoded as 40 bytes of Z85."""
+    signing_public: bytes
+    """The node's public Ed25519 signing key (32 bytes)."""
+    proof: bytes
+    """The proof that the machine knows the invitation's secret (32 bytes)."""
 
 
 @exported_from("zmesh.security")
 class EnrolAnswer(Struct, frozen=True):
     """The authority's answer. Only the joiner's CURVE secret key decrypts ``sealed``."""
 
-    sealed: bytes  # the certificate and the gate's secret
+    sealed: bytes
+    """The new certificate and the secret key of the introduction port, encrypted."""
 
 
 @exported_from("zmesh.security")
 class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """A verified answer and the joiner's keys, for ``Keystore.save_enrolled``."""
 
-    name: str  # chosen by the authority: the requested one, with a number if another machine has it
-    mesh: str  # the mesh's name
-    authority_public: bytes  # Ed25519, 32 bytes
-    gate_secret: bytes  # Z85
-    keys: NodeKeys  # the joiner's own
-    certificate: bytes  # the encoded chain
+    name: str
+    """The machine's name. The CA adds a number to the requested name if another machine has that name."""
+    mesh: str
+    """The mesh's name."""
+    authority_public: bytes
+    """The root CA's public Ed25519 key (32 bytes)."""
+    gate_secret: bytes
+    """The secret CURVE key of every node's introduction port, in Z85."""
+    keys: NodeKeys
+    """The joining machine's own keys."""
+    certificate: bytes
+    """The encoded certificate chain, leaf first."""
 
-    rulings: tuple[bytes, ...] = ()  # all rulings of the authority so far
+    rulings: tuple[bytes, ...] = ()
+    """All rulings of the authority so far."""
 
 
 class _JoinBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
@@ -324,9 +345,12 @@ DAY_MS = 86_400_000
 class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The keys for which a name was last certified. The name belongs to them."""
 
-    serial: int  # the certificate's number
-    holder: bytes  # ``holder_of`` those keys
-    not_after_ms: int  # when the certificate expires, in milliseconds since 1970
+    serial: int
+    """The certificate's number."""
+    holder: bytes
+    """A hash of both public keys of the certificate's holder."""
+    not_after_ms: int
+    """When the certificate expires, in milliseconds since the epoch."""
 
 
 FREED: Final = IssuedCertificate(0, b"", 0)  # marks a name that the next machine that asks for it may have
@@ -568,9 +592,12 @@ class Authority(HoldsSecrets):
         self._mesh = mesh
         self._signing_seed = key.signing_seed
         self._store = AuthorityStore(directory)
-        self.share = key if isinstance(key, Delegation) else None  # None with the root CA key
-        self.public = mesh.authority_public  # Ed25519, 32 bytes
-        self.mesh_id = mesh_id_of(self.public)  # 32 hexadecimal digits
+        self.share = key if isinstance(key, Delegation) else None
+        """This CA's delegation, or None if it has the root CA key."""
+        self.public = mesh.authority_public
+        """The root CA's public Ed25519 key (32 bytes)."""
+        self.mesh_id = mesh_id_of(self.public)
+        """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
 
     def __repr__(self) -> str:
         return f"Authority(mesh={self._mesh.name!r}, mesh_id={self.mesh_id!r})"

@@ -44,47 +44,79 @@ MAX_DEPARTED: Final = 128  # ephemeral machines that have gone, and are remember
 class Machine(Struct, frozen=True, kw_only=True):
     """A machine that was admitted to the mesh. Times are in ms since the epoch; 0 and "" mean that it is not known."""
 
-    name: str  # "" if only a revoked fingerprint is known
-    fingerprint: str = ""  # of its key; it distinguishes two machines of one name
-    roles: tuple[str, ...] | None = None  # those that count now; None if they are not known
-    version: str = ""  # of zmesh, at the last contact
-    last_contact_ms: int = 0  # with this machine, or with a holder of the authority
-    expires_ms: int = 0  # the end of its certificate
-    admitted_ms: int = 0  # when it got its first certificate
-    certified_by: str = ""  # the delegated CA that signed its certificate; "" for the root CA key
-    invitations: tuple[str, ...] = ()  # the ids of those that it has used
-    is_revoked: bool = False  # it was revoked, or admitted by a delegation that was taken back
-    is_there: bool = False  # one of its nodes is running, and in contact
-    has_authority: bool = False  # it can invite and revoke
-    home: str = ""  # the holder of the authority of which this is only a further name, if any
-    warnings: tuple[str, ...] = ()  # about roles that the policy does not name
-    is_ephemeral: bool = False  # it never votes, and is forgotten after it has gone
+    name: str
+    """The machine's name, or "" if only a revoked fingerprint is known."""
+    fingerprint: str = ""
+    """The fingerprint of the machine's key, which distinguishes two machines with the same name."""
+    roles: tuple[str, ...] | None = None
+    """The machine's current roles, or None if they are unknown."""
+    version: str = ""
+    """The version of zmesh that the machine ran at its last contact."""
+    last_contact_ms: int = 0
+    """When the machine was last in contact with the local machine or a CA, in milliseconds since the epoch."""
+    expires_ms: int = 0
+    """When the machine's certificate expires, in milliseconds since the epoch."""
+    admitted_ms: int = 0
+    """When the machine got its first certificate, in milliseconds since the epoch."""
+    certified_by: str = ""
+    """The delegated CA that signed the machine's certificate, or "" for the root CA."""
+    invitations: tuple[str, ...] = ()
+    """The ids of the invitations that the machine has used."""
+    is_revoked: bool = False
+    """Whether the machine was revoked, or was admitted by a delegation that is now withdrawn."""
+    is_there: bool = False
+    """Whether one of the machine's nodes is running and reachable."""
+    has_authority: bool = False
+    """Whether the machine can invite and revoke other machines."""
+    home: str = ""
+    """If this entry is only an additional name of a machine with a CA, the main name of that machine."""
+    warnings: tuple[str, ...] = ()
+    """Warnings about roles that the policy does not mention."""
+    is_ephemeral: bool = False
+    """Whether the machine is ephemeral: it never votes, and is forgotten after it has gone."""
 
 
 @exported_from("zmesh.security")
 class InvitationStatus(Struct, frozen=True, kw_only=True):
     """An invitation, without its secret. It is listed until a week after its end."""
 
-    id: str  # as in the audit log
-    by: str  # the machine that has made it, and alone accepts it
-    made_ms: int  # in ms since the epoch; 0 if an earlier version has made it
-    expires_ms: int  # its end
-    roles: tuple[str, ...]  # that machines get by it
-    left: int  # how many further machines it is for
-    used_by: tuple[str, ...]  # the machines that have joined with it
-    has_unknown_users: bool  # further machines may have: earlier versions remember only the last one
-    is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the delegation of its maker
-    is_open: bool  # a machine can join with it now
-    is_ephemeral: bool = False  # it admits ephemeral machines, which ``used_by`` names only until they are forgotten
+    id: str
+    """The invitation's id, as it appears in the audit log."""
+    by: str
+    """The machine that created the invitation. No other machine accepts it."""
+    made_ms: int
+    """When the invitation was created, in milliseconds since the epoch, or 0 if an earlier version created it."""
+    expires_ms: int
+    """When the invitation expires, in milliseconds since the epoch."""
+    roles: tuple[str, ...]
+    """The roles that a machine gets when it joins with the invitation."""
+    left: int
+    """How many more machines can use the invitation."""
+    used_by: tuple[str, ...]
+    """The machines that have joined with the invitation."""
+    has_unknown_users: bool
+    """Whether ``used_by`` may be incomplete, because earlier versions remembered only the last machine."""
+    is_withdrawn: bool
+    """Whether the invitation was withdrawn.
+
+    This also happens when a machine that knew it is revoked, or when its creator loses its delegation.
+    """
+    is_open: bool
+    """Whether a machine can join with the invitation now."""
+    is_ephemeral: bool = False
+    """Whether the invitation admits ephemeral machines. ``used_by`` lists them only until they are forgotten."""
 
 
 @exported_from("zmesh.security")
 class InventoryListing(Struct, frozen=True):
     """The result of ``AgentNetwork.inventory``."""
 
-    machines: tuple[Machine, ...]  # sorted by name
-    invitations: tuple[InvitationStatus, ...]  # the oldest first
-    reach: Reach = Reach()  # the other holders of the authority that were asked: each knows whom it has admitted
+    machines: tuple[Machine, ...]
+    """The machines, sorted by name."""
+    invitations: tuple[InvitationStatus, ...]
+    """The invitations, oldest first."""
+    reach: Reach = Reach()
+    """Which of the other CAs have responded. Each CA knows the machines that it has admitted."""
 
     def expected(self, now_ms: int) -> list[Machine]:
         """The machines that are expected to return if they are off: not revoked, expired or ephemeral."""
@@ -111,7 +143,8 @@ class Inventory:
     def __init__(
         self, directory: Path, rulings: Rulings, own: Callable[[], Mapping[str, bytes]], *, is_founding: bool
     ) -> None:
-        self.rulings = rulings  # those of this machine, as they were when this object was made
+        self.rulings = rulings
+        """The rulings that this machine had stored when this object was created."""
         self._read_own = own
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")

@@ -141,16 +141,26 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
     Its text form shows no secret, and it cannot be pickled.
     """
 
-    node_id: str  # the node's name
-    mesh: str  # the mesh's name
-    mesh_id: str  # a hash of the authority's key: 32 hexadecimal digits
-    curve_public: bytes  # CURVE keys are Z85, 40 bytes, as ZeroMQ wants them
-    curve_secret: bytes  # Z85
-    signing_seed: bytes  # Ed25519, 32 bytes
-    certificate: bytes  # the encoded chain, leaf first
-    authority_public: bytes  # Ed25519, 32 bytes
-    gate_public: bytes  # the server key of every node's introduction port
-    gate_secret: bytes  # Z85
+    node_id: str
+    """The node's name."""
+    mesh: str
+    """The mesh's name."""
+    mesh_id: str
+    """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
+    curve_public: bytes
+    """The node's public CURVE key, encoded as 40 bytes of Z85."""
+    curve_secret: bytes
+    """The node's secret CURVE key, encoded as 40 bytes of Z85."""
+    signing_seed: bytes
+    """The secret seed of the node's Ed25519 signing key (32 bytes)."""
+    certificate: bytes
+    """The encoded certificate chain, leaf first."""
+    authority_public: bytes
+    """The root CA's public Ed25519 key (32 bytes)."""
+    gate_public: bytes
+    """The public CURVE key of every node's introduction port, in Z85."""
+    gate_secret: bytes
+    """The secret CURVE key of every node's introduction port, in Z85."""
 
     @property
     def fingerprint(self) -> str:
@@ -184,15 +194,24 @@ MAX_REMEMBERED: Final = 8192  # chains of some 500 bytes; all nodes of a process
 class VerifiedCertificate(Struct, frozen=True):
     """A certificate whose signatures are genuine. ``Verifier.verify`` also checks its dates and the revocations."""
 
-    name: str  # the node's name
-    curve_public: bytes  # Z85
-    signing_public: bytes  # Ed25519, 32 bytes
-    issuer: str  # "" for the mesh authority, otherwise the node that has signed the certificate
-    serial: int  # unique for each issuer
-    roles: tuple[str, ...]  # ``AUTHORITY_ROLE`` for a delegated CA
-    not_before_ms: int  # start of its validity, in ms since the epoch
-    not_after_ms: int  # end of its validity
-    fingerprint: str  # the fingerprint of the node's key, for people to compare
+    name: str
+    """The node's name."""
+    curve_public: bytes
+    """The node's public CURVE key, encoded as 40 bytes of Z85."""
+    signing_public: bytes
+    """The node's public Ed25519 signing key (32 bytes)."""
+    issuer: str
+    """The node that signed the certificate, or "" for the root CA."""
+    serial: int
+    """The certificate's serial number, which is unique for each issuer."""
+    roles: tuple[str, ...]
+    """The node's roles. A delegated CA has ``AUTHORITY_ROLE``."""
+    not_before_ms: int
+    """When the certificate becomes valid, in milliseconds since the epoch."""
+    not_after_ms: int
+    """When the certificate expires, in milliseconds since the epoch."""
+    fingerprint: str
+    """The fingerprint of the node's key, for people to compare."""
 
 
 class RevocationList(Protocol):

@@ -171,10 +171,14 @@ def mesh_id_of(authority_public: bytes) -> str:
 class NodeKeys(HoldsSecrets):
     """The two key pairs of a node. Only the secret keys are stored; the public ones are computed from them."""
 
-    curve_secret: bytes = field(repr=False, compare=False)  # Z85
-    signing_seed: bytes = field(repr=False, compare=False)  # 32 bytes
-    curve_public: bytes = field(init=False)  # Z85
-    signing_public: bytes = field(init=False)  # 32 bytes
+    curve_secret: bytes = field(repr=False, compare=False)
+    """The node's secret CURVE key, encoded as 40 bytes of Z85."""
+    signing_seed: bytes = field(repr=False, compare=False)
+    """The secret seed of the node's Ed25519 signing key (32 bytes)."""
+    curve_public: bytes = field(init=False)
+    """The node's public CURVE key, encoded as 40 bytes of Z85."""
+    signing_public: bytes = field(init=False)
+    """The node's public Ed25519 signing key (32 bytes)."""
 
     def __post_init__(self) -> None:
         if len(self.signing_seed) != KEY_BYTES:

@@ -61,39 +61,52 @@ class Directory(Protocol):
 class Refusal(Struct, frozen=True):
     """A request that the policy forbids. ``what`` is the end of a sentence for ``zmesh policy explain``."""
 
-    node: str  # the node that was refused
-    what: str  # ``ask map``, for example
-    count: int  # how often
-    # While a policy is observed beside the one in force, and decides otherwise: "refuses" for a request that was
-    # allowed, and "allows" for one that was refused. Else "".
+    node: str
+    """The node that was refused."""
+    what: str
+    """The refused operation, such as ``ask map``."""
+    count: int
+    """How often the operation was refused."""
     observed: str = ""
+    """The decision of the observed policy ("refuses" or "allows") if the enforced policy differs, or else ""."""
 
 
 @exported_from("zmesh.security")
 class NodePolicy(Struct, frozen=True):
     """The policy on one node."""
 
-    node_id: str  # the node's name
-    number: int = 0  # the number of the policy in force there; 0 if there is none, or the node does not answer
-    enforces: bool = True  # False for a node of an earlier version, which allows everything
-    # since this policy is in force, the most frequent first; only administrators get them
+    node_id: str
+    """The node's name."""
+    number: int = 0
+    """The number of the policy that the node enforces, or 0 if it has none or does not respond."""
+    enforces: bool = True
+    """Whether the node supports policies. A node of an earlier version allows everything."""
     refusals: tuple[Refusal, ...] = ()
+    """What the node has refused under this policy, most frequent first. Only administrators see the entries."""
 
 
 @exported_from("zmesh.security")
 class PolicyStatus(Struct, frozen=True):
     """The policy of a mesh, and the nodes where it is in force. Without a policy, everything is allowed."""
 
-    number: int  # the policy's number; 0 if there is none
-    text: str  # the text of the policy's file
-    is_observed: bool  # no policy is in force: nodes only count what the one in ``text`` would refuse
-    by: str  # the node on which it was signed
-    at_ms: int  # when it was signed, in ms since the epoch
-    nodes: tuple[NodePolicy, ...]  # all nodes that are up, or only suspected
-    observed_text: str = ""  # the policy that is observed, beside the one in force or alone; "" if there is none
-    # Only in the result of ``apply_policy``: the machines that have it in force and stored, and those that do not.
+    number: int
+    """The policy's number; 0 if there is none."""
+    text: str
+    """The text of the policy's file."""
+    is_observed: bool
+    """Whether no policy is enforced, so that nodes only count what the policy in ``text`` would refuse."""
+    by: str
+    """The node on which the policy was signed."""
+    at_ms: int
+    """When the policy was signed, in milliseconds since the epoch."""
+    nodes: tuple[NodePolicy, ...]
+    """The status of the policy on each node that is active or suspected."""
+    observed_text: str = ""
+    """The text of the observed policy, or "" if there is none. Another policy may be enforced beside it."""
     reach: Reach = Reach()
-    warnings: tuple[str, ...] = ()  # also only there: machines with roles that it does not name
+    """Which machines have stored and applied the policy. Only ``apply_policy`` sets this field."""
+    warnings: tuple[str, ...] = ()
+    """Warnings about machines with roles that the policy does not mention. Only ``apply_policy`` sets this field."""
 
     @property
     def missing(self) -> list[str]:

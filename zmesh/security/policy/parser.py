@@ -49,8 +49,10 @@ MAX_PROBLEMS: Final = 20  # shown at a time
 class PolicyProblem(Struct, frozen=True):
     """An error in a line of a policy, and what to write instead. Line 0 stands for the whole file."""
 
-    line: int  # the line's number, from 1 on
-    text: str  # an explanation
+    line: int
+    """The line number, starting at 1."""
+    text: str
+    """An explanation."""
 
 
 @exported_from("zmesh.security")
@@ -58,8 +60,10 @@ class PolicyError(ConfigurationError):
     """A policy has errors. ``problems`` has them, in the order of the lines."""
 
     def __init__(self, file: str, problems: Iterable[PolicyProblem]) -> None:
-        self.file = file  # the name of the policy's file
-        self.problems = tuple(problems)  # each with its line
+        self.file = file
+        """The name of the policy's file."""
+        self.problems = tuple(problems)
+        """The problems in the file, each with its line number."""
         super().__init__(file, self.problems)
 
     def __str__(self) -> str:

@@ -29,15 +29,24 @@ ANYTHING: Final = REST
 class Act(enum.StrEnum):
     """The acts that can be granted. Their values are used in a policy's sentences: ``planner may send to robots``."""
 
-    OFFER = "offer"  # have agents with a capability
-    ASK = "ask"  # send to agents with a capability
-    SEND = "send to"  # send to the agents of a party
+    OFFER = "offer"
+    """Have agents with a capability."""
+    ASK = "ask"
+    """Send to agents with a capability."""
+    SEND = "send to"
+    """Send to the agents of a party."""
     PUBLISH = "publish to"
+    """Publish to a topic."""
     SUBSCRIBE = "subscribe to"
+    """Subscribe to a topic."""
     READ = "read"
+    """Read keys of the shared state."""
     WRITE = "write"
-    LOCK = "lock"  # hold locks, and win elections
+    """Write keys of the shared state."""
+    LOCK = "lock"
+    """Hold locks, and win elections."""
     ADMINISTER = "administer"
+    """Perform administrative operations."""
 
 
 GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE)
@@ -49,20 +58,28 @@ NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since 
 class Actor(Struct, frozen=True, cache_hash=True):
     """An agent on its node. ``capabilities`` are those that the node may offer, as found by ``Policy.actor``."""
 
-    node: str  # the node's name
-    roles: tuple[str, ...] = ()  # from the node's certificate
-    capabilities: tuple[str, ...] = ()  # of the agent
-    party: str = ""  # for the policy's own examples: an arbitrary member of this party
+    node: str
+    """The node's name."""
+    roles: tuple[str, ...] = ()
+    """The roles in the node's certificate."""
+    capabilities: tuple[str, ...] = ()
+    """The agent's capabilities."""
+    party: str = ""
+    """If set, this object stands for any member of that party. The policy's own examples use this field."""
 
 
 @exported_from("zmesh.security")
 class Grant(Struct, frozen=True):
     """A right of a party. ``target`` is a name or a pattern; for SEND it is a party."""
 
-    party: str  # who has the right
-    act: Act  # what the party may do
-    target: str  # to whom or to what
-    line: int = 0  # the line in the policy's file
+    party: str
+    """The party that has the permission."""
+    act: Act
+    """What the party may do."""
+    target: str
+    """The capability, party, topic or key to which the permission applies."""
+    line: int = 0
+    """The line in the policy's file."""
 
     def __str__(self) -> str:
         return f"{self.party} may {self.act}" + (f" {self.target}" if self.act is not Act.ADMINISTER else "")
@@ -72,11 +89,16 @@ class Grant(Struct, frozen=True):
 class Party(Struct, frozen=True):
     """A named set of nodes and agents: all that one of its lists names."""
 
-    name: str  # as in the file's header
-    nodes: tuple[str, ...] = ()  # names of machines
-    roles: tuple[str, ...] = ()  # roles of certificates
-    capabilities: tuple[str, ...] = ()  # capabilities of agents
-    line: int = 0  # the line in the policy's file
+    name: str
+    """The party's name, as in the header of its section in the policy's file."""
+    nodes: tuple[str, ...] = ()
+    """The names of the machines that the party selects."""
+    roles: tuple[str, ...] = ()
+    """The certificate roles that the party selects."""
+    capabilities: tuple[str, ...] = ()
+    """The agent capabilities that the party selects."""
+    line: int = 0
+    """The line in the policy's file."""
 
     def has(self, actor: Actor) -> bool:
         """Whether an actor belongs to the party. A machine's name also stands for its further nodes: ``desk/2``."""
@@ -231,14 +253,19 @@ class Policy:
         ``sealed`` has the keys of shared state, or patterns of them, whose values must be sealed. ``sealed_groups`` has
         the groups whose messages must be.
         """
-        self.parties = {party.name: party for party in parties}  # by name
+        self.parties = {party.name: party for party in parties}
+        """The parties, by name."""
         self.parties.setdefault(EVERYONE, Party(EVERYONE))
-        self.grants = tuple(grants)  # in the order of the file
-        self.examples = examples  # the number of examples, all of which hold
-        self.sealed = tuple(words_of(Act.WRITE, pattern) for pattern in sealed)  # keys whose values must be sealed
-        # groups whose messages must be sealed
+        self.grants = tuple(grants)
+        """The permissions, in the order of the file."""
+        self.examples = examples
+        """The number of examples, all of which hold."""
+        self.sealed = tuple(words_of(Act.WRITE, pattern) for pattern in sealed)
+        """The patterns of the keys whose values must be encrypted end to end."""
         self.sealed_groups = tuple(words_of(Act.PUBLISH, pattern) for pattern in sealed_groups)
-        self.needs_audit = needs_audit  # whether ``when-audit-fails = "refuse"``
+        """The patterns of the groups whose messages must be encrypted end to end."""
+        self.needs_audit = needs_audit
+        """Whether the policy has ``when-audit-fails = "refuse"``."""
         self._index()
 
     def __setstate__(self, state: dict[str, object]) -> None:

@@ -43,11 +43,16 @@ KEYS: Final = {  # the keys that follow ``may.`` in the file
 class PolicySentence(Struct, frozen=True):
     """``WHO may [not] ACT TARGET``: an example in a policy, or a question about it."""
 
-    who: str  # a party or a node
-    act: Act  # what it does
-    target: str  # whom or what it applies to; may be a pattern
-    is_allowed: bool = True  # False for "may not"
-    line: int = 0  # of the policy's file; 0 for a question
+    who: str
+    """The party or node that acts."""
+    act: Act
+    """The operation."""
+    target: str
+    """The target of the operation, which may be a pattern."""
+    is_allowed: bool = True
+    """True if the sentence says "may", and False if it says "may not"."""
+    line: int = 0
+    """The line in the policy's file, or 0 for a question."""
 
     def __str__(self) -> str:
         target = "" if self.act is Act.ADMINISTER else f" {self.target}"
@@ -109,9 +114,12 @@ class PolicyAnswer(Struct, frozen=True):
     is the line that would allow it, and where it belongs; "" if it is allowed.
     """
 
-    is_allowed: bool  # whether everything that the sentence says is allowed
-    grants: tuple[Grant, ...]  # in the order of the file
-    missing: str = ""  # such as ``may.ask = ["map"] in [guests]``
+    is_allowed: bool
+    """Whether everything that the sentence says is allowed."""
+    grants: tuple[Grant, ...]
+    """The permissions that apply, in the order of the file."""
+    missing: str = ""
+    """The permission that is missing, such as ``may.ask = ["map"] in [guests]``."""
 
 
 @exported_from("zmesh.security")

@@ -25,12 +25,18 @@ MAX_NUMBER: Final = (1 << 63) - 1
 class PolicyOrder(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """An order of the authority to put a policy in force. The one with the greatest ``number`` counts."""
 
-    mesh_id: str  # the mesh for which it holds
-    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # grows with each order
-    text: bytes  # of the file, as it was written; empty: everything is allowed again
-    is_observed: bool  # nodes refuse nothing, and only count what they would refuse
-    by: Annotated[str, Meta(max_length=95)]  # the node on which it was signed, for people
-    at_ms: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]  # when it was signed, in milliseconds since 1970
+    mesh_id: str
+    """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
+    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    """The policy's number, which grows with each new policy."""
+    text: bytes
+    """The contents of the policy's file. An empty text allows everything again."""
+    is_observed: bool
+    """Whether nodes only count what this policy would refuse, instead of enforcing it."""
+    by: Annotated[str, Meta(max_length=95)]
+    """The node on which the policy was signed, for display."""
+    at_ms: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+    """When the policy was signed, in milliseconds since the epoch."""
 
 
 class SignedPolicy(Struct, frozen=True):

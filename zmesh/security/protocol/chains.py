@@ -31,13 +31,20 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0
 class RefusalReason(enum.StrEnum):
     """Why a certificate is refused. The values are used in counters and incidents."""
 
-    OTHER_MESH = "other_mesh"  # it belongs to another mesh
-    EXPIRED = "expired"  # its validity has ended
-    NOT_YET_VALID = "not_yet_valid"  # its validity has not begun: one of the clocks is wrong
-    FORGED = "forged"  # it has no valid signature of an authorised signer
-    WRONG_KEY = "wrong_key"  # it belongs to another key than the connection's
-    MALFORMED = "malformed"  # it is not a certificate
-    REVOKED = "revoked"  # the authority has revoked it
+    OTHER_MESH = "other_mesh"
+    """The certificate belongs to another mesh."""
+    EXPIRED = "expired"
+    """The certificate has expired."""
+    NOT_YET_VALID = "not_yet_valid"
+    """The certificate is not valid yet, which means that one of the clocks is wrong."""
+    FORGED = "forged"
+    """The certificate has no valid signature of an authorized signer."""
+    WRONG_KEY = "wrong_key"
+    """The certificate is not for the key that the connection uses."""
+    MALFORMED = "malformed"
+    """The data is not a certificate."""
+    REVOKED = "revoked"
+    """The certificate has been revoked."""
 
 
 @exported_from("zmesh.security")
@@ -46,7 +53,8 @@ class CertificateRefused(Refused):
 
     def __init__(self, reason_code: RefusalReason, text: str) -> None:
         super().__init__(text)
-        self.reason_code = reason_code  # the fixed word
+        self.reason_code = reason_code
+        """Why the certificate was refused, as a ``RefusalReason``."""
 
     def __reduce__(self) -> tuple[type[CertificateRefused], tuple[RefusalReason, str]]:
         return type(self), (self.reason_code, str(self))

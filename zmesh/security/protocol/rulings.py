@@ -30,25 +30,36 @@ _Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 class Standing(enum.IntEnum):
     """The rights of a node's keys."""
 
-    REVOKED = 0  # none: no node talks to them
-    MEMBER = 1  # those in their certificate: an earlier ruling was taken back
-    AUTHORITY = 2  # to certify and revoke other nodes
+    REVOKED = 0
+    """The keys have no rights, so no node communicates with their holder."""
+    MEMBER = 1
+    """The keys have the rights in their certificate. This undoes an earlier ruling."""
+    AUTHORITY = 2
+    """The keys may certify and revoke other nodes."""
 
 
 @exported_from("zmesh.security")
 class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The authority's decision about one node's keys. A higher ``number`` replaces lower ones for the same keys."""
 
-    mesh_id: str  # the mesh that it is for
-    subject: bytes  # 32 bytes: the hash of both public keys of a node; 10: the fingerprint of its CURVE key
-    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # among the rulings about the same keys
-    standing: Standing  # the rights that the keys have from now on
-    # the node's name at that time, for users; "" if only its fingerprint is known
+    mesh_id: str
+    """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
+    subject: bytes
+    """A hash of both public keys of a node (32 bytes), or the fingerprint of its CURVE key (10 bytes)."""
+    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    """The ruling's position among the rulings about the same keys."""
+    standing: Standing
+    """The rights that the keys have from now on."""
     name: Annotated[str, Meta(max_length=95)]
-    by: Annotated[str, Meta(max_length=95)]  # the node on which the ruling was made, for users
-    at_ms: _Time  # when it was made, in ms since the epoch
-    until_ms: _Time  # no certificate for these keys can be valid after this
-    certificate: Annotated[bytes, Meta(max_length=2048)] = b""  # the delegation, in an AUTHORITY ruling
+    """The node's name at that time, for users; "" if only its fingerprint is known."""
+    by: Annotated[str, Meta(max_length=95)]
+    """The node on which the ruling was made, for users."""
+    at_ms: _Time
+    """When it was made, in ms since the epoch."""
+    until_ms: _Time
+    """The time after which no certificate for these keys can be valid."""
+    certificate: Annotated[bytes, Meta(max_length=2048)] = b""
+    """The delegation, in an AUTHORITY ruling."""
 
     def rank(self) -> tuple[int, bool]:
         """Sort key. Of two rulings with the same number, made on two sides of a partition, the revocation counts."""
