@@ -30,7 +30,10 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh child process. Importing zmesh only here keeps it from slowing other systems' garbage collection."""
+    """Run a zmesh child process.
+
+    zmesh is imported only here. In the processes of the other systems, its objects would slow down garbage collection.
+    """
     from harness import functions_ours
 
     functions_ours.ROLES[job.role](channel, job)

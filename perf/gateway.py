@@ -81,7 +81,7 @@ GOALS: Final = (
 
 
 def serve_zmesh(channel: Channel, job: Job) -> None:
-    """Run a node with a gateway. In the case ``group/1000``, publish when the script says so."""
+    """Run a node with a gateway. In the case ``group/1000``, also publish messages when the parent process says so."""
     run_on_loop(job.loop, _serve_zmesh(channel, job))
 
 
@@ -158,7 +158,10 @@ def frame(text: str) -> bytes:
 
 
 class Client:
-    """A minimal WebSocket client. It uses no library, because a thousand clients must cost less than the server."""
+    """A minimal WebSocket client.
+
+    It uses no library, because a thousand clients must use less CPU time than the server that they measure.
+    """
 
     def __init__(self, address: str, token: str) -> None:
         host, _, port = address.rpartition(":")
@@ -258,7 +261,7 @@ def call_over_zeromq(channel: Channel, job: Job) -> None:
         dealer.linger = 0
         dealer.connect(job.address)
 
-        # The client must cost less than the server, so it avoids pyzmq's slow multipart methods.
+        # Avoid pyzmq's slow multipart methods, so that the client does not become the bottleneck.
         def send() -> None:
             dealer.send(b"MDPC01", more)
             dealer.send(b"echo", more)
@@ -293,7 +296,10 @@ def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive:
 
 
 def subscribe(channel: Channel, job: Job) -> None:
-    """Subscribe on all connections, and read from all except the stalled clients."""
+    """Subscribe on all connections, and count the published messages.
+
+    The first ``STALLED_CLIENTS`` connections stop reading once they have subscribed.
+    """
     with ExitStack() as stack:
         clients = _connect(stack, job)
         for client in clients.values():

@@ -51,14 +51,17 @@ class Result(NamedTuple):
     # These are the wall time and the CPU time of all processes until the node, or its last worker, serves.
     start_s: float
     start_cpu_s: float
-    # This is the main ``zmesh-node`` process and its helper processes, without the workers.
+    # This is the CPU time of the main ``zmesh-node`` process and its helper processes, without the workers.
     node_ms: float
     worker_ms: float  # the mean of the workers
     worst_worker_ms: float
 
 
 def _cpu_s(pid: int) -> float:
-    """Return the CPU time of the process's live threads. schedstat has nanoseconds, and stat only 10 ms ticks."""
+    """Return the CPU time of the process's live threads.
+
+    It is read from ``schedstat``, which counts nanoseconds. The usual ``stat`` file counts only ticks of 10 ms.
+    """
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 

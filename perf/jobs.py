@@ -16,7 +16,7 @@ Run: ``python perf/jobs.py --case rate``. The other systems are downloaded into 
 - ``output``: the delay from ``context.emit`` to a reader, with three voters. 100 jobs each emit 50 tokens per second.
 - ``crowd``: the CPU time per job with 100,000 queued jobs and 10,000 that wait for input, relative to a queue of 1,000.
   There are three voters, and ``lost`` counts how many of three locks and three singletons were lost meanwhile.
-- ``delayed``: the CPU time per job, and while no job is due, with 100,000 delayed jobs, relative to 1,000.
+- ``delayed``: the CPU time per job and the idle CPU time with 100,000 delayed jobs, relative to 1,000.
 - ``keys``: the CPU time per job with 10,000 concurrency keys, relative to 1,000.
 - ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: the CPU time and memory for 9,990 sequential or concurrent
   steps of one job, and for 32,000 jobs, relative to a tenth of that size.

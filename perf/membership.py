@@ -47,8 +47,10 @@ from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
 # A frame counts with its encoded size plus the overhead of ZMTP and CURVE. The overhead of TCP/IP depends on how the
 # kernel packs frames, and ``TCP_IP_BYTES`` assumes one packet per frame.
 
-ZMTP_CURVE_BYTES: Final = 35  # flags and length, the command's name, the nonce, the authenticator, one byte of flags
-TCP_IP_BYTES: Final = 104  # IPv4 and TCP with timestamps, for the frame and for the acknowledgement
+# ZMTP adds flags and a length. CURVE adds a command name, a nonce, an authenticator and one byte of flags.
+ZMTP_CURVE_BYTES: Final = 35
+# This covers the IPv4 and TCP headers, with timestamps, of two packets: the frame and its acknowledgement.
+TCP_IP_BYTES: Final = 104
 CERTIFICATE: Final = b"c" * 300  # the size of a real node certificate
 SIZE_CACHE_ENTRIES: Final = 64
 LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
@@ -130,7 +132,7 @@ class SimulatedMesh:
         self.mesh.dark.add(name)
 
     def deaths_since(self, when: float) -> dict[str, list[float]]:
-        """Map each node that was declared dead to the delays, from ``when``, after which the others learned of it."""
+        """For each node declared dead since ``when``, list how many seconds after ``when`` each peer learned of it."""
         deaths: dict[str, list[float]] = {}
         for at, _, told in self.mesh.told:
             if told.kind is MemberEventKind.DIED and at >= when:
@@ -165,7 +167,7 @@ class _PlainDetector(FailureDetector):
         """Ignore the result of the probe."""
 
     def forgive(self, late_s: float) -> None:
-        """Make no allowance for this node's own pause, which therefore counts as silence of its peers."""
+        """Do nothing. If this node was paused, plain SWIM blames its peers for the silence during that time."""
 
     def _timeout_factor(self, silent: int) -> float:
         return 1.0
@@ -187,7 +189,7 @@ def plain_settings(settings: MembershipSettings) -> MembershipSettings:
 FAULTY_NODES = 10
 VERIFY_S = 80e-6
 GIGABIT = 125_000_000.0
-# After N hours without an event, the event rate is below this value divided by N, with 95% confidence.
+# If no event occurs in N hours, the rate is below ``POISSON_95 / N`` events per hour, with 95% confidence.
 POISSON_95 = 2.996
 
 Case = Callable[[int, int, float, MembershipSettings], Measured]

@@ -56,7 +56,7 @@ def warmup(size: int) -> int:
 
 
 async def receive(home: str, slow_from: int) -> None:
-    """Run the receiver. Print its address, and then the number of handled messages for each line of input."""
+    """Run the receiver, and print its address. Answer each input line with the number of messages handled so far."""
     handled = 0
 
     async def handle(message: zmesh.AgentMessage) -> None:

@@ -1,4 +1,4 @@
-"""Measures how long a mesh takes to recover from network partitions of several shapes.
+"""Measures how long a mesh takes to recover from several kinds of network partition.
 
 Run: ``python perf/partitions.py``.
 
@@ -38,7 +38,7 @@ PORT: Final = 7650
 
 
 def simulate_members(count: int, seeds: int, cuts_s: Sequence[float]) -> None:
-    """Print the median and the maximum recovery time for each shape of partition."""
+    """Print the median and the maximum recovery time for each kind of partition."""
     names = [f"n{number:03}" for number in range(count)]
     for shape, rules in shapes_of(names).items():
         times = []
@@ -162,7 +162,7 @@ def recovery_checks(nodes: list[RealNode], cut: int, healed_at: float) -> Mappin
 
 
 def measure_real(cuts_s: Sequence[float]) -> None:
-    """Partition real nodes in each shape, and print the recovery times."""
+    """Apply each kind of partition to real nodes, and print the recovery times."""
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         machines = make_machines(stack, REAL_NODES, ipv6=False)

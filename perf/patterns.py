@@ -63,7 +63,8 @@ def send_flow(
 ) -> None:
     """Send warm-up messages until one has arrived, and then the measured messages.
 
-    If given, ``rest`` services the socket between warm-up messages, and after the last message.
+    If given, ``rest`` lets the sender process its socket's events. It is called after each warm-up message, and
+    continuously after the last measured message.
     """
     while not channel.told_within(0.01):
         send(bytes(job.size - 1))
@@ -78,7 +79,10 @@ def send_flow(
 
 
 def measure_flow(channel: Channel, job: Job, receive: Callable[[], bytes]) -> None:
-    """Time the first to the last full-size message. ``receive`` returns empty bytes when it times out."""
+    """Skip the shorter warm-up messages, and measure the time from the first to the last full-size message.
+
+    ``receive`` must return empty bytes when it times out.
+    """
     receive()
     channel.tell(warm=1)
     while len(receive()) < job.size:
@@ -207,7 +211,7 @@ def push(channel: Channel, job: Job) -> None:
 ANYWHERE = "tcp://127.0.0.1:*"
 NOBODY = "tcp://127.0.0.1:1"
 SERVICE = "echo"
-# The bare sockets have no high-water mark either. A run's message count bounds the queues.
+# This option removes the high-water mark, to match the baselines. A run sends only a limited number of messages.
 UNBOUNDED = {int(zmq.SNDHWM): 0}
 
 
@@ -280,7 +284,7 @@ def snail_publisher(channel: Channel, job: Job) -> None:
 
 
 def snail(channel: Channel, job: Job) -> None:
-    """Subscribe without a limit on the delay, because the publisher sends as fast as it can."""
+    """Subscribe with the lag limit effectively off, because a subscriber may fall behind a publisher at full speed."""
     with patterns.SnailSubscriber(job.address, max_delay_s=1e6, waiting=10**9) as subscriber:
         measure_flow(channel, job, lambda: (subscriber.next(STALL_S) or [b""])[-1])
 
@@ -342,7 +346,8 @@ REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
 PAIR = ("bare.echo", "bare.request")
 BROKERED = ("bare.queue", "bare.work", "bare.request")
 PUBLISHED = ("bare.publish", "bare.subscribe")
-# Each case lists the roles of the pattern, and then the roles of the baseline. The last role takes the measurement.
+# Each case lists the processes to start for the pattern, and then for the baseline, by their keys in ``ROLES``. The
+# last process in each list takes the measurement.
 CASES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
     "lazy-pirate/1": (("bare.echo", "zmesh.lazy_pirate"), PAIR),
     "freelance/1": (("zmesh.freelance_server", "zmesh.freelance"), PAIR),

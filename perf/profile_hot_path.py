@@ -98,7 +98,7 @@ class DiscardingOutbox(Outbox):
 
 PAYLOAD = bytes(64)
 BATCH = FRAME_BYTES // (len(PAYLOAD) + RECORD_OVERHEAD_BYTES) + 1  # messages in a full frame
-# The window is so large that no stage waits for credit.
+# The flow-control window is so large that sending never has to wait for credit.
 WINDOW_BYTES = 1 << 40
 SENDER, RECEIVER = 2, 1  # agent ids
 
@@ -236,7 +236,10 @@ def nanoseconds_per_message(work: Callable[[], object], batches: int) -> float:
 
 
 def undisturbed(samples_ns: list[int]) -> float:
-    """Return the time per message at the 5th percentile. Slower batches shared their core with other work."""
+    """Return the time per message, from the 5th percentile of the batch times.
+
+    A low percentile excludes the batches that were slowed down by other work on the same core.
+    """
     return sorted(samples_ns)[len(samples_ns) // 20] / BATCH
 
 
@@ -260,7 +263,8 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
             started = time.perf_counter_ns()
             router.recv(zmq.NOBLOCK)
             part = router.recv(zmq.NOBLOCK, copy=False)
-            part.get("Peer-Address")  # A real node reads User-Id, which exists only with ZAP authentication.
+            # A real node reads the property User-Id here. That needs ZAP authentication, so read another one instead.
+            part.get("Peer-Address")
             router.getsockopt(zmq.EVENTS)
             receiving_ns.append(time.perf_counter_ns() - started)
         yield "sender", "zmq send", undisturbed(sending_ns)

@@ -73,7 +73,10 @@ def behind_nat(internet: Internet, mesh: Residents, name: str, *, is_mapped: boo
 
 
 def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Measured:
-    """Measure traffic from the peer to the laptop, because the other direction may need no relay."""
+    """Measure requests and messages from the peer to the laptop, which is behind a NAT.
+
+    The opposite direction is not measured, because the laptop may reach the peer without a relay.
+    """
     with world(options) as (internet, mesh):
         peer = server = mesh.start("server", internet.machine())
         laptop = behind_nat(internet, mesh, "laptop", is_mapped=is_direct)

@@ -126,7 +126,8 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--rounds", type=at_least(1), default=20, help="number of revocations (default: 20)")
     parser.add_argument("--simulated", type=at_least(2), help="simulate this many nodes instead")
     arguments = parser.parse_args(argv)
-    logging.getLogger("zmesh").setLevel(logging.CRITICAL)  # each revocation is reported on each node
+    # Silence the log, in which every node would report every revocation.
+    logging.getLogger("zmesh").setLevel(logging.CRITICAL)
     if arguments.simulated:
         show(f"{arguments.simulated} simulated nodes", simulate(arguments.simulated, arguments.rounds))
         return 0

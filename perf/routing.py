@@ -50,7 +50,7 @@ BY_ID = "by-id"
 HEDGED = "round-robin,hedged"
 WORK = "work"
 DEADLINE_S = 10.0
-# These are the handlers' durations in the case ``tail/16``, where agent 1 is slow.
+# In the case ``tail/16``, agent 1 takes ``SLOW_S`` per request, and the other agents take ``USUAL_S``.
 USUAL_S, SLOW_S = 0.005, 0.2
 HEDGE_AFTER_S = 0.03
 

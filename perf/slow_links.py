@@ -38,7 +38,8 @@ LONG_TRANSFER_BYTES = 60_000_000
 class SlowCase(Struct, frozen=True):
     kind: str  # "upload", "download" or "publish"
     size: int  # bytes per message
-    is_relayed: bool = False  # the server is behind a router too
+    # If set, the server is also behind a NAT router, so the traffic has to go through a relay.
+    is_relayed: bool = False
     uses_tls: bool = True
 
 

@@ -55,7 +55,7 @@ GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect
 
 
 class Place(NamedTuple):
-    """A checkout of zmesh, and a working directory that contains its home directory."""
+    """A checkout of zmesh, and the working directory for its processes, which also contains their ``ZMESH_HOME``."""
 
     checkout: Path
     directory: Path
@@ -84,7 +84,8 @@ def _running_node(checkout: Path, *arguments: str) -> Iterator[Place]:
         (place.directory / "shout.py").write_text(SHOUT, encoding="utf-8")
         with place.start("-m", "zmesh.tools.node", "--json", *arguments) as node:
             assert node.stdout is not None
-            # The node prints a line for each program that joins, and would block once the pipe is full.
+            # Keep reading the node's output. It prints a line for each program that joins, and would block on a full
+            # pipe.
             reader = threading.Thread(target=node.stdout.read)
             try:
                 if not node.stdout.readline():
@@ -127,7 +128,8 @@ def main(argv: list[str]) -> int:
         if options.against is not None:
             cases["hello, against"] = (stack.enter_context(_running_node(options.against.resolve())), HELLO)
         for case in cases.values():
-            _measure(*case)  # compiles the modules
+            # Run each case once beforehand, so that compiling the modules to bytecode is not measured.
+            _measure(*case)
         for _ in range(options.runs):
             for name, case in cases.items():
                 times[name].append(_measure(*case))

@@ -181,7 +181,7 @@ def measure_pysyncobj(job: Job) -> dict[str, Any]:
 
 
 def pysyncobj(channel: Channel, job: Job) -> None:
-    """Run one PySyncObj node. Ticking it from this thread is faster than using its background thread."""
+    """Run one PySyncObj node. This thread calls ``doTick``, which is faster than PySyncObj's background thread."""
     log, tick_s = _log_of(job), TICK_S if job.pattern == DEFAULTS else QUICK_TICK_S
     while not log.isReady() or log._getLeader() is None:
         log.doTick(tick_s)
@@ -272,7 +272,7 @@ def profile_writes(job: Job) -> None:
 
 @node
 async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Profile the client during its writes, or a voter until the script tells it to stop."""
+    """Profile one node. The client node is profiled while it writes, and a voter until it is told to stop."""
     is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
         await run_concurrently(writing(network, job), job, job.warmup)
@@ -349,7 +349,7 @@ def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     cpu_us = report["all_cpu_us"] / (job.count + job.warmup)
     measured = {"requests_per_second": rate, "lost": job.count - done, "cpu_us_per_request": cpu_us}
     if "writes_per_second" in report:
-        # The CPU time of the read case includes writes, so it would mislead.
+        # Omit the CPU time per request. The read case also writes, and its CPU time includes those writes.
         del measured["cpu_us_per_request"]
         measured["times_the_writes"] = rate / report["writes_per_second"]
     return measured
@@ -370,7 +370,8 @@ def measure_killed(job: Job) -> Measured:
         for _ in range(job.count):
             leader = _leader(group)
             client.tell()
-            # Discard the longest gap from before the kill.
+            # The client reports its longest gap between writes since its previous report. Discard one report now, so
+            # that the next covers only the kill.
             client.ask(RUN_S)
             group.processes[leader].signal(signal.SIGKILL)
             client.tell()
@@ -415,7 +416,10 @@ def _times(report: str) -> list[int]:
 
 
 def _with_merged(seen_ns: list[int]) -> list[int]:
-    """Give each change that a watcher skipped the arrival time of the next change, which superseded it."""
+    """Fill in the arrival times of the changes that a watcher never saw, which are 0 in ``seen_ns``.
+
+    Such a change was overwritten by a later change, so it gets the arrival time of that later change.
+    """
     for number in reversed(range(len(seen_ns) - 1)):
         seen_ns[number] = seen_ns[number] or seen_ns[number + 1]
     return seen_ns

@@ -70,7 +70,10 @@ IP: Final = shutil.which("ip", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sb
 
 
 class Namespaces:
-    """Creates namespaces that are connected by a bridge. Their processes must exit before this context does."""
+    """A context manager that creates a network namespace for each node, and connects them with a bridge.
+
+    All processes in the namespaces must exit before the ``with`` block ends.
+    """
 
     def __init__(self, count: int) -> None:
         self.can_cut = IP is not None and os.geteuid() == 0
@@ -256,7 +259,10 @@ class HistoryChecker:
     # -- keys ----------------------------------------------------------------------------------------------------------
 
     def registers(self, kind: str) -> dict[str, Verdict]:
-        """Check each round's keys for linearizability. ``kind`` is "r" for STRONG keys, or "q" for QUORUM keys."""
+        """Check the keys for linearizability. ``kind`` is "r" for STRONG keys, or "q" for QUORUM keys.
+
+        The clients switch to new keys every few seconds. Each such round gets its own verdict.
+        """
         return {
             number: check_linearizability(operations)
             for number, operations in _by_round(kind, self._register_operations(kind))
@@ -276,7 +282,7 @@ class HistoryChecker:
     # -- transactions --------------------------------------------------------------------------------------------------
 
     def transactions(self) -> dict[str, Verdict]:
-        """Check each round's transactions for strict serializability."""
+        """Check the transactions for strict serializability, separately for each round (a period with its own keys)."""
         return {
             number: check_isolation(operations, Isolation.STRICT_SERIALIZABLE)
             for number, operations in _by_round("t", self._transaction_operations())
@@ -418,7 +424,7 @@ class FaultSchedule:
         return [leader if "leader" in fault and leader is not None else self._rng.randrange(count)]
 
     def _wait(self, seconds: float) -> bool:
-        """Wait while restarting crashed nodes, and return whether the test should continue."""
+        """Wait for ``seconds``, and restart any node that exits meanwhile. Return False if the test is over."""
         until = min(time.monotonic() + seconds, self._until)
         while (at := time.monotonic()) < until:
             time.sleep(min(POLL_S, until - at))

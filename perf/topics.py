@@ -25,7 +25,7 @@ from harness.rivals import RIVALS, RivalMissing, running
 from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
 from harness.servers import SERVERS
 
-# A subscriber that has not received everything within this time has lost events.
+# If a subscriber has not received all events within this time, the run fails.
 TIMEOUT_S = 120
 READING = """
 import msgspec
@@ -109,7 +109,11 @@ asyncio.run(main())
 
 @contextlib.contextmanager
 def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
-    """Run a program until the block ends. ``system.script`` holds both programs, and then their extra arguments."""
+    """Run a program until the block ends.
+
+    The first two items of ``system.script`` are the publisher's and the subscriber's source code. Any further items are
+    passed to the program as arguments.
+    """
     with system.start("-c", program, str(count), *system.script[2:]) as process:
         try:
             yield process
@@ -136,7 +140,7 @@ def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[f
 
 
 def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
-    """Measure the rate of arrays, and the peak memory in each half of the run, which would reveal any growth."""
+    """Measure the arrays per second, and the peak memory in each half of the run. A leak raises the second peak."""
     samples = []
     with _started(zmesh, FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
         first_line(subscriber)
@@ -181,7 +185,8 @@ def main(argv: list[str]) -> int:
             packages = (SERVERS / "nats-py", directory / "packages")
             systems.append(System("nats-py", directory, packages, (NATS_PUBLISHER, NATS_SUBSCRIBER, address)))
         for system in systems:
-            _exchange(system, READING, 1, 100)  # This compiles the modules.
+            # Run once beforehand, so that compiling the modules to bytecode is not measured.
+            _exchange(system, READING, 1, 100)
         for system in systems * options.runs * 3:
             values["one script publishes and exits, s"][system.name].append(_exchange(system, NUMBER, 1, 1)[0])
         for system in systems * options.runs:

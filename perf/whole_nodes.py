@@ -44,7 +44,7 @@ GOALS: Final = (
 GONE: Final = zmesh.NodeStatus.DISCONNECTED
 SETTLE_S: Final = 5.0
 REST_S: Final = 10.0
-# The settings of docs/reference/networking.md for a thousand nodes on two cores.
+# docs/reference/networking.md recommends these timings for a thousand nodes on two cores.
 SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, resume_window_s=300.0)
 
 Settings = Mapping[str, Any]
@@ -91,7 +91,7 @@ async def receive_broadcast(host: Host) -> float:
 
 
 async def detect_death(host: Host, agent_id: int) -> float:
-    """Wait until each node lists that agent's node as dead."""
+    """Wait until every node in this process has detected the death of the node that hosts ``agent_id``."""
     for network in host.networks.values():
         while (agent := network.registry.agent(agent_id)) and agent.status is not GONE:  # noqa: ASYNC110 - a watch would begin with an event for each member
             await asyncio.sleep(0.1)

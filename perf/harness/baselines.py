@@ -1,7 +1,7 @@
 """The bare pyzmq programs that zmesh is compared with, tuned as an experienced user would tune them.
 
-Each message is one ``send`` call, as it is one ``await agent.send`` in zmesh. The queue lengths and the copy settings
-are the fastest that were measured. The transports are ``ipc://``, and ``tcp://`` with or without CURVE.
+The programs call ``send`` once per message, just as the zmesh benchmarks call ``agent.send``. They use the queue
+lengths and copy settings that were fastest. The transports are ``ipc://``, and ``tcp://`` with or without CURVE.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ from harness.runner import (
 
 RawSocket = zmq.Socket[bytes]
 
-# From this size on, zero-copy sending and receiving are faster.
+# For messages of at least this size, zero-copy sending and receiving are faster than copying.
 LARGE_BYTES = 64 * 1024
 UNBOUNDED = 0
 # These limit the send queue in a run with a time limit. Otherwise, the sender would queue minutes of work.
 QUEUED_MESSAGES = 20_000
 QUEUED_BYTES = 32 * 1024 * 1024
-END = b""  # follows the last message of a run
+# The sender marks the end of a run with this empty message.
+END = b""
 
 
 class Pattern(NamedTuple):
@@ -63,7 +64,7 @@ def opened(kind: int) -> Iterator[RawSocket]:
     socket = context.socket(kind)
     socket.rcvtimeo = int(STALL_S * 1000)
     socket.sndtimeo = int(STALL_S * 1000)
-    # Bounded queues were no faster, and a run's message count limits their size anyway.
+    # Remove the high-water marks. Bounded queues were no faster, and a run sends only a limited number of messages.
     socket.sndhwm = socket.rcvhwm = UNBOUNDED
     try:
         yield socket
@@ -98,7 +99,8 @@ def send_one_way(channel: Channel, job: Job) -> None:
         _limit_queue(socket, job)
         connect(socket, job)
         if job.size >= LARGE_BYTES:
-            zmq.Frame(bytes(job.size), copy=False)  # The first such frame starts a thread, which must not be timed.
+            # pyzmq starts a thread for its first zero-copy frame. Trigger that now, before the clock starts.
+            zmq.Frame(bytes(job.size), copy=False)
         for _ in range(job.warmup):
             socket.send(bytes(job.size - 1))
         channel.wait()
@@ -135,7 +137,7 @@ def receive_one_way(channel: Channel, job: Job) -> None:
 
 
 def receive_on_loop(channel: Channel, job: Job) -> None:
-    """Receive one-way messages in an ``add_reader`` callback. The sender is the same as for blocking calls."""
+    """Count the messages from ``send_one_way`` in an ``add_reader`` callback."""
     pattern = PATTERNS[job.pattern]
     with runner_for(job.loop) as runner, opened(pattern.receiving) as socket:
         bind(socket, job, channel)
@@ -147,7 +149,8 @@ def _receive_counted(
 ) -> None:
     """Count the messages of a run: with blocking calls, or on the event loop of ``runner``."""
     warmed = 0
-    while len(_receive_one(socket, routed)) != job.size:  # the first message of full size starts the clock
+    # Warm-up messages are one byte shorter than ``job.size``. The first full-size message starts the clock.
+    while len(_receive_one(socket, routed)) != job.size:
         warmed += 1
         if warmed == job.warmup:
             channel.tell(warm=1)
@@ -282,7 +285,7 @@ def request_blocking(channel: Channel, job: Job) -> None:
 
 
 def _end_echo(socket: RawSocket) -> None:
-    """Stop a blocking server. Its reply shows that the message has left this socket."""
+    """Tell ``echo_blocking`` to stop. Wait for its reply, so that closing the socket cannot discard the message."""
     socket.send(END)
     socket.recv()
 
@@ -416,7 +419,7 @@ class _WindowClient:
         self._done = asyncio.Event()
 
     def listen(self) -> None:
-        """Read the socket from the running loop."""
+        """Start reading replies on the running event loop."""
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._on_readable)
 
     async def run(self, count: int) -> tuple[int, int]:
@@ -465,7 +468,7 @@ class _FutureClient:
         self._look_scheduled = False
 
     def listen(self) -> None:
-        """Read the socket from the running loop."""
+        """Start reading replies on the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.fileno(), self._on_readable)
 

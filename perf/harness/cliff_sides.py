@@ -31,8 +31,8 @@ may.publish-to = ["news"]
 may.subscribe-to = ["news", "jobs"]
 """
 
-# These are the receiver's agent ids. ``EIGHT`` and ``WORKERS`` each start a range of eight ids, for the agents that
-# share a capability and for the members of a queue group.
+# These are the receiver's agent ids. ``EIGHT`` is the first id of eight agents that share a capability. ``WORKERS`` is
+# the first id of eight members of a queue group.
 METER, PLAIN, COROUTINE, AWAITING, READER, BURST, TRICKLE, ONE_ITEM, LISTENER, WORKER, VIEWER = range(1, 12)
 EIGHT, WORKERS = 100, 200
 SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # the sender's agent ids
@@ -145,8 +145,8 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 # -- the sender's work -------------------------------------------------------------------------------------------------
 
-# Unpacking ``**options`` costs as much as a send. Workloads that allow little overhead therefore each have their own
-# function, which passes the options explicitly.
+# These functions are repetitive on purpose. Passing options as ``**options`` takes as much CPU time as a send, which
+# would distort the results of the cheaper workloads.
 
 
 @dataclass
@@ -295,13 +295,15 @@ class Use:
 
     name: str
     work: Work
-    at_most: float | None = None  # the goal, as a multiple of the first row of its table
+    # The goal is that this row costs at most this many times as much CPU time as the first row of its table.
+    at_most: float | None = None
     setup: str = DEFAULT
     tasks: int = 1  # concurrent tasks that share the work
-    # If set, the work runs inside a handler, and so inherits a deadline that is shorter than its own timeout.
+    # If set, the work runs inside a request handler. Its requests then inherit the handler's deadline, which comes
+    # before their own timeout.
     is_in_handler: bool = False
     is_local: bool = False  # The messages stay within the sender's node.
-    # This is the size of the first burst, which calibrates the size of the next.
+    # This is the number of messages in the first burst. Later bursts are sized from the measured cost per message.
     first_count: int = 100
 
 

@@ -200,8 +200,8 @@ CASES = (
         "decrypted once per subscriber.",
     ),
 )
-# Each system has a message count for each case in CASES, which takes about a second on two cores at 2.5 GHz. A count of
-# 0 skips the case.
+# This gives each system's messages per run, with one number for each case in ``CASES``. The numbers make a run take
+# about a second on two cores at 2.5 GHz. A count of 0 skips the case.
 COUNTS = {
     "zmesh": (1_000_000, 400_000, 25_000, 3_000, 6_000, 200_000, 150_000),
     "pyzmq": (800_000, 250_000, 9_000, 900, 10_000, 120_000, 120_000),
@@ -246,7 +246,8 @@ class Standing:
     transport: str
     figure: Spread
     lost_percent: float  # in the worst run
-    # This maps each zmesh transport to zmesh's result divided by this contender's, within each round.
+    # Each value is zmesh's result divided by this contender's result from the same round. The key is the transport that
+    # zmesh used.
     ratios: Mapping[str, Spread]
 
     @property
@@ -279,7 +280,7 @@ def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[
 
 # -- the chart ---------------------------------------------------------------------------------------------------------
 
-# matplotlib is fetched below build/; the project does not depend on it.
+# The project does not depend on matplotlib, so it and its dependencies are downloaded into build/ when needed.
 
 PACKAGES = (
     "matplotlib",
@@ -366,7 +367,7 @@ def page(report: Mapping[str, Any], figure: Path | None) -> str:
 
 
 def put_into(text: str, written: str) -> str:
-    """Replace the marked part of ``text`` with ``written``, or all of it if there are no markers."""
+    """Replace the text between the markers ``BEGIN`` and ``END`` with ``written``. Without markers, replace it all."""
     if BEGIN not in text:
         return written
     before, rest = text.split(BEGIN, 1)

@@ -1,7 +1,7 @@
-"""Adapters for the other libraries in ``perf/compare.py``, and the roles that run any of them.
+"""Adapters for the other libraries in ``perf/compare.py``, and the child processes that use the adapters.
 
-``job.pattern`` names the library. If the library needs a server, both sides get the server's address. Otherwise, the
-listening side reports its own address. The reports have the same keys as in ``harness.baselines`` and ``harness.mesh``.
+``job.pattern`` names the library. If the library needs a server, all processes connect to it. Otherwise, one process
+listens and reports its address. The results have the same keys as in ``harness.baselines`` and ``harness.mesh``.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from harness.servers import SERVERS, free_port
 
 # -- the adapter interface ---------------------------------------------------------------------------------------------
 
-# Each message is one call of the library's own API, as it is one ``await agent.send`` in zmesh. The options are the
-# fastest that the library documents, and a comment notes any trade-off.
+# An adapter calls its library once per message, just as the zmesh benchmarks call ``agent.send``. It uses the fastest
+# options that the library documents, and a comment notes any trade-off.
 
 REQUEST_TIMEOUT_S = 10.0  # the same as for zmesh and pyzmq
 
@@ -79,7 +79,7 @@ class Adapter(ABC):
         """Send ``count`` messages as fast as possible."""
 
     async def listen(self, take: Take) -> None:
-        """Hand the length of each message to ``take`` from now on."""
+        """Start receiving in the background, and call ``take`` with the length of each message."""
         raise NotImplementedError
 
     async def echo(self) -> None:
@@ -116,7 +116,7 @@ class Grpc(Adapter):
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        # Otherwise, gRPC logs every closed connection.
+        # Keep gRPC from logging every closed connection.
         os.environ["GRPC_VERBOSITY"] = "ERROR"
         self._grpc = library("grpcio", "grpc")
         self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
@@ -167,7 +167,8 @@ class Grpc(Adapter):
 
     async def _keep(self, _requests: Any, context: Any) -> None:
         self._add(context)
-        await self._attend(context)  # returning ends the stream
+        # gRPC ends the stream when this handler returns, so wait for as long as the stream is in use.
+        await self._attend(context)
 
     async def close(self) -> None:
         self._closed.set()
@@ -247,7 +248,7 @@ class Nats(Adapter):
 
     async def open(self) -> None:
         options: dict[str, Any] = {"tls": client_tls_context(self.job.server_key)} if self.job.server_key else {}
-        # Otherwise, uvloop logs a warning for every closed TLS connection.
+        # Keep uvloop from logging a warning for every closed TLS connection.
         logging.getLogger("asyncio").setLevel(logging.ERROR)
         self._client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{self.address}", **options)
 
@@ -264,7 +265,7 @@ class Nats(Adapter):
         async def handle(message: Any) -> None:
             take(len(message.data))
 
-        # By default a subscriber that is slower than its publisher loses messages.
+        # Remove the subscriber's buffer limits. With them, it would lose messages whenever it falls behind.
         limits = {"pending_msgs_limit": UNLIMITED, "pending_bytes_limit": UNLIMITED}
         await self._client.subscribe("work", cb=handle, **limits)
         # Wait until the server has registered the subscription.
@@ -535,7 +536,8 @@ class Zenoh(Adapter):
         def take(reply: Any) -> None:  # Zenoh calls this from its own thread.
             loop.call_soon_threadsafe(answered.set_result, bool(reply.ok))
 
-        # By default each callback of a query has a thread of its own, which takes five times the CPU.
+        # ``indirect=False`` keeps Zenoh from starting a thread for each query's callback. Those threads would take five
+        # times as much CPU time.
         self._querier.get(self._zenoh.handlers.Callback(take, indirect=False), payload=payload)
         if not await answered:
             raise TimeoutError
@@ -552,7 +554,7 @@ ADAPTERS: dict[str, Callable[[Job], Adapter]] = {
 POLL_S = 0.02
 # After this long without a message, the remaining messages count as lost.
 QUIET_S = 5.0
-# This gives the script time to learn that the previous warm-up messages have arrived.
+# The sender repeats its warm-up until the parent process tells it to start. It waits this long between repetitions.
 BETWEEN_WARMUPS_S = 0.05
 
 
@@ -579,7 +581,10 @@ async def _opened(main: Side, channel: Channel, job: Job) -> None:
 
 
 class Count:
-    """Counts messages of full size, and takes the times of the first and the last. Any thread may call ``take``."""
+    """Counts the measured messages, and records when the first and the last arrived.
+
+    Warm-up messages are shorter than ``job.size``, and are counted separately. Any thread may call ``take``.
+    """
 
     def __init__(self, channel: Channel, job: Job) -> None:
         self._channel = channel

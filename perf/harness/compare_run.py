@@ -44,8 +44,8 @@ from harness.servers import SERVERS, ServerMissing, fetched, from_debian, from_p
 
 # -- packages, servers and a certificate for the other systems ---------------------------------------------------------
 
-# Each library has a file that shows that it is installed, and a list of PyPI packages. The list includes the
-# dependencies, because they are not downloaded automatically.
+# For each library, this gives a file that exists once it is installed, and the PyPI packages to download. Dependencies
+# must be listed too, because they are not downloaded automatically.
 PACKAGES = {
     "eclipse-zenoh": ("zenoh/__init__.py", ("eclipse-zenoh",)),
     "grpcio": ("grpc/__init__.py", ("grpcio", "typing-extensions")),
@@ -80,7 +80,7 @@ def install(package: str) -> None:
 
 
 def versions(package: str) -> str:
-    """Return the versions of a library, its parser and its server, as one string."""
+    """Return the versions of a library's main packages and of its server, as one string."""
     found = importlib.metadata.distributions(path=[str(SERVERS / package)])
     by_name = {each.metadata["Name"]: each.version for each in found}
     named = [f"{name} {by_name[name]}" for name in PACKAGES[package][1] if name in by_name and name not in NOT_NAMED]
@@ -224,8 +224,8 @@ PYZMQ = {
 }
 COUNTED = ("echo_add_reader", "request_window")
 MIN_COUNT = 20
-# These systems pass large messages through shared memory. Their other transports are slower, so the message count is
-# divided by ``SLOWER`` to give runs of similar length.
+# Over a Unix socket, the systems in ``SHARE_MEMORY`` pass large messages through shared memory. Their other transports
+# are slower, so those send ``SLOWER`` times fewer large messages, which keeps the runs similar in length.
 SHARE_MEMORY, LARGE_BYTES, SLOWER = (OURS, "zenoh"), 65_536, 4
 
 
@@ -257,7 +257,7 @@ def _job(case: Case, key: str, count: int, loop: str) -> Job:
 
 
 def _measure(kind: str, key: str, job: Job) -> Measured:
-    """Measure one run, and retry it once, so that a single failure does not waste a ten-minute comparison."""
+    """Measure one run. If it fails, retry once, so that a single failure does not waste a ten-minute comparison."""
     try:
         return _measure_once(kind, key, job)
     except (SideFailed, RivalMissing) as error:

@@ -137,9 +137,10 @@ def _whole(bits: bytearray) -> int:
 
 PAYLOAD_BYTES = 256
 TASKS = 10
-# The sender stays within this many messages of the handler, so that a suspended receiver cannot fill the disk.
+# The sender pauses when about this many of its messages have not been handled yet. Otherwise, it would fill the disk
+# while the receiver is suspended.
 AHEAD = 40_000
-# A crash can lose the notice that a message was handled, so the sender waits for it only this long.
+# The sender waits only this long for the confirmation that a message was handled, because a crash can lose it.
 HANDLED_S = 2.0
 WAIT_S = 0.05
 CHECKPOINT_PAGES = 20_000
@@ -148,9 +149,10 @@ ACCEPTED, DATABASE = "accepted", "handled.sqlite"
 
 def recorder(job: Job) -> Callable[[zmesh.AgentMessage], None]:
     """Return a handler that commits each message's number to the table ``handled``, or to ``again`` if redelivered."""
-    connection = sqlite3.connect(Path(job.home) / DATABASE, timeout=START_S)  # other processes may write there too
+    # The timeout is long because other processes may be writing to the same database.
+    connection = sqlite3.connect(Path(job.home) / DATABASE, timeout=START_S)
     connection.execute("PRAGMA journal_mode = WAL")
-    # Only processes are killed, so commits survive without an fsync.
+    # Skip fsync. The test kills processes but never the machine, so the commits survive anyway.
     connection.execute("PRAGMA synchronous = OFF")
     connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
     connection.execute("CREATE TABLE IF NOT EXISTS handled (number INTEGER)")
@@ -210,7 +212,10 @@ class _Sender:
                 await self._wait_for_the_handler(first)
 
     async def wait_for_old_backlog(self) -> None:
-        """Wait until most of the previous process's messages are handled, so that restarts do not grow the backlog."""
+        """Wait until the receiver has nearly caught up with the messages of the previous sender process.
+
+        Without this wait, each restart of the sender would add to the backlog.
+        """
         data = self._accepted_file.read_bytes()
         last = int.from_bytes(data[len(data) // NUMBER_BYTES * NUMBER_BYTES - NUMBER_BYTES :][:NUMBER_BYTES], "big")
         while self._last_handled() < last - AHEAD and not self._stop.done():
@@ -240,7 +245,8 @@ FAULTS = {
     "SIGSTOP of the receiver": 10,
     "SIGSTOP of the sender": 10,
 }
-# This fraction of the faults follows the previous fault within ``SOON_S``, while processes are still starting.
+# The pause before a fault is drawn from the range ``SOON_S`` with this probability, and otherwise from ``LATE_S``. A
+# short pause makes the fault hit processes that are still starting.
 SOON = 0.3
 SOON_S, LATE_S = (0.2, 2.0), (2.0, 30.0)
 # The duration of a suspension is drawn log-uniformly from this range.
@@ -361,7 +367,7 @@ class _FaultSchedule:
             self._soak.kill(which)
 
     def _wait(self, seconds: float) -> bool:
-        """Wait while restarting crashed processes, and return whether the test should continue."""
+        """Wait for ``seconds``, and restart any process that exits meanwhile. Return False if the test is over."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             time.sleep(min(POLL_S, max(0.0, until - time.monotonic())))

@@ -66,7 +66,8 @@ class Cost(NamedTuple):
 
     in_flight: int
     calls: int  # calls per burst
-    # The first kind is the baseline. It is also compared with itself, which shows the noise.
+    # These are the kinds of call to measure. Each is compared with the first. The first is also compared with itself,
+    # which shows how noisy the measurement is.
     kinds: tuple[str, ...]
 
 
@@ -160,7 +161,8 @@ def _in_tasks(one_call: Callable[[], Awaitable[object]]) -> Burst:
 def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.BlockingClient, job: Job) -> dict[str, Burst]:
     payload, pixels = zmesh.pack({"text": TEXT, "max_chars": MAX_CHARS}), np.ones((1024, 1024), np.uint8)
     by_id, by_name, query = network.remote(echo, to=TYPED), network.remote(echo), Query(TEXT, MAX_CHARS)
-    several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))  # default choice
+    # Least-outstanding is also the default strategy for calls by name.
+    several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))
     plain, with_class = network.remote(echo_plainly), network.remote(echo_query)
     with_array, blocking = network.remote(size, to=ARRAY), mesh.remote(echo)
     read = network.remote(Note.read, key="note")

@@ -26,7 +26,9 @@ from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, librar
 from harness.runner import Channel, Job, Role, run_on_loop
 from harness.servers import SERVERS, free_port
 
-ASYNC, PLAIN = "async-def", "plain-def"  # the forms of the function, in ``job.pattern``
+# ``job.pattern`` has one of these values, and selects whether the served function is an ``async def`` or a plain
+# ``def``.
+ASYNC, PLAIN = "async-def", "plain-def"
 IN_FLIGHT = (1, 100)
 # gRPC gets as many threads for a plain function as zmesh has. FastAPI keeps its default of 40.
 THREADS = 32
@@ -67,7 +69,8 @@ async def calls_per_second(calls: list[Call], in_flight: int, milliseconds: int)
 async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
     """Report the rate at each concurrency in ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
     for in_flight in IN_FLIGHT:
-        await calls_per_second(calls, in_flight, job.warmup)  # every task makes a call, so every connection is open
+        # Warm up. Every task makes at least one call, so all connections are open before the measurement.
+        await calls_per_second(calls, in_flight, job.warmup)
         channel.tell(requests_per_second=await calls_per_second(calls, in_flight, job.count))
 
 
@@ -88,7 +91,10 @@ def _models() -> tuple[Any, Any]:
 
 @asynccontextmanager
 async def fastapi_server(job: Job) -> AsyncIterator[str]:
-    """Run FastAPI without an access log or optional headers. A declared result type lets pydantic write the JSON."""
+    """Run FastAPI without an access log or optional headers, and yield its port.
+
+    The endpoint declares its result type, so that FastAPI lets pydantic serialize the result directly to JSON.
+    """
     uvicorn, app = _web("uvicorn"), _web("fastapi").FastAPI()
     arguments_model, summary_model = _models()
 
@@ -108,7 +114,7 @@ async def fastapi_server(job: Job) -> AsyncIterator[str]:
     )
     server = uvicorn.Server(config)
     serving = asyncio.create_task(server.serve())
-    while not (server.started or serving.done()):  # noqa: ASYNC110  # uvicorn has no event for it
+    while not (server.started or serving.done()):  # noqa: ASYNC110  # uvicorn has no event to await.
         await asyncio.sleep(POLL_S)
     yield str(config.port)
     server.should_exit = True
@@ -144,7 +150,7 @@ class Arguments(msgspec.Struct):
 
 @asynccontextmanager
 async def _nats_connection(job: Job) -> AsyncIterator[Any]:
-    # Otherwise, uvloop logs a warning for every closed TLS connection.
+    # Keep uvloop from logging a warning for every closed TLS connection.
     logging.getLogger("asyncio").setLevel(logging.ERROR)
     tls = client_tls_context(job.server_key)
     client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", tls=tls)
@@ -170,7 +176,7 @@ async def nats_server(job: Job) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
-    """All tasks share one connection."""
+    """Yield a single function that calls the service, so that all tasks share one connection."""
     read, write = msgspec.msgpack.Decoder(Summary).decode, msgspec.msgpack.Encoder().encode
     async with _nats_connection(job) as client:
 
@@ -185,7 +191,7 @@ async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
 
 
 def _grpc() -> Any:
-    # Otherwise, gRPC logs every closed connection.
+    # Keep gRPC from logging every closed connection.
     os.environ["GRPC_VERBOSITY"] = "ERROR"
     return library("grpcio", "grpc")
 
@@ -223,7 +229,7 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
     )
     server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(THREADS))
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Texts", {"Shorten": handler}),))
-    # Register the handler with both methods, as the code that protoc generates does.
+    # Add the handler a second time, as a registered method. The code that protoc generates also makes both calls.
     server.add_registered_method_handlers("Texts", {"Shorten": handler})
     address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
     if is_async:
@@ -238,7 +244,7 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def grpc_client(job: Job) -> AsyncIterator[list[Call]]:
-    """All tasks share one channel and one stub."""
+    """Yield a single function that calls the server, so that all tasks share one channel and one stub."""
     grpc, identity = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
     arguments_class, summary_class = _messages()
     async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as channel:

@@ -21,7 +21,7 @@ MAP, MAP_CALLS = "map/24", 24
 WARMUP_MS, MEASURED_MS = 250, 1000  # per measured rate
 # These are the kinds of function that each system supports.
 FORMS = {"fastapi": (ASYNC, PLAIN), "nats": (ASYNC,), "grpc": (ASYNC, PLAIN)}
-# Without sniffio, httpx would try to import it on every call.
+# These packages are downloaded for FastAPI. If sniffio were missing, httpx would try to import it on every call.
 WEB = ("fastapi", "httpx", "uvicorn", "httptools", "sniffio")
 RATES = [f"{form}/{in_flight}" for form in (ASYNC, PLAIN) for in_flight in IN_FLIGHT]
 GOALS = [
@@ -89,7 +89,8 @@ def measure_rates(results: Results, system: str, job: Job) -> None:
         for in_flight in IN_FLIGHT:
             results.add(f"{job.pattern}/{in_flight}", contender, calling.ask(RUN_S))
         if system == OURS:
-            # This raises if the traffic used the wrong transport.
+            # Wait for the caller's final report. If the traffic used the wrong transport, the caller exits without that
+            # report, and ``ask`` raises.
             calling.ask()
 
 

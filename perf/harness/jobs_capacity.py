@@ -1,7 +1,7 @@
 """The cases of ``perf/jobs.py`` that grow the number of workers, the queue and the stored data.
 
 Processes talk over TCP, and their traffic is read from the counter of the loopback interface. Nothing else may use that
-interface meanwhile. The CPU time and the traffic of a job exclude what the same processes use while they are idle.
+interface meanwhile. The processes' idle CPU time and idle traffic are subtracted from the costs per job.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ LONG_QUEUE = 100_000
 FAILOVER_QUEUE = 20_000
 LARGE_VALUE_BYTES = 5_000_000
 LARGE_VALUES = 12
-# The stored gigabyte is spread over several functions, so that no queue reaches its limit.
+# The case ``memory/stored`` queues 1 GB of job arguments. It uses several functions, so that no queue reaches its
+# limit.
 STORED_FUNCTIONS = 5
 STORED_JOBS_PER_FUNCTION = 500
 STORED_JOB_BYTES = 400_000
@@ -80,7 +81,10 @@ class Meter:
 
 
 def _idle_per_second(scale: float) -> Usage:
-    """Return the quietest of three samples, because processes that have just started are not idle yet."""
+    """Return the CPU time and the traffic per second of the idle processes.
+
+    Each value is the lowest of three samples, because processes that have just started are not idle yet.
+    """
     sample_s = IDLE_SAMPLE_S * min(1.0, scale)
     samples = []
     for _ in range(3):
@@ -116,7 +120,7 @@ def _run_jobs(caller: Process, command: str, jobs: int) -> None:
 
 
 def _start_zmesh(stack: ExitStack, loop: str, workers: int) -> tuple[Process, list[Process]]:
-    """Start one voter, and return the caller and the workers."""
+    """Start one Raft voter, the workers, and a node that spawns jobs. Return that node and the workers."""
     nodes = Nodes(stack, loop, 1, workers + 1, CURVE)
     for worker in nodes.all[1:-1]:
         for command in ("count_failed_claims", "serve unlimited", "serve one_slot", "serve rate_limited"):
@@ -127,7 +131,7 @@ def _start_zmesh(stack: ExitStack, loop: str, workers: int) -> tuple[Process, li
 
 
 def _start_celery(stack: ExitStack, workers: int) -> Process:
-    """Start Redis and the workers, and return the caller."""
+    """Start Redis, the workers, and a process that spawns jobs. Return that process."""
     port = free_port()
     stack.enter_context(redis(Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-"))), port))
     job = Job("celery.work_on_loads", workers, 0, 0, address=f"redis://127.0.0.1:{port}")
@@ -166,7 +170,10 @@ def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[s
 
 
 def measure_workers(system: str, loop: str, scale: float) -> dict[str, Measured]:
-    """Return the cost of a job with many workers for each load, and its CPU time relative to that with few workers."""
+    """Return the cost per job with many workers, for each workload.
+
+    ``times_the_other`` is the CPU time per job with many workers, divided by the CPU time with few workers.
+    """
     few = _costs_by_load(system, max(1, int(FEW_WORKERS * min(1.0, scale))), loop, scale)
     many = _costs_by_load(system, max(2, int(MANY_WORKERS * min(1.0, scale))), loop, scale)
     return {
@@ -176,9 +183,10 @@ def measure_workers(system: str, loop: str, scale: float) -> dict[str, Measured]
 
 
 def measure_copies(loop: str, scale: float) -> Measured:
-    """Divide the traffic of large arguments by their size, and by the four links that they have to cross.
+    """Measure how many times a large job argument crosses each link, on average.
 
-    Those links lead from the caller to the Raft leader, and from there to two followers and to the worker.
+    An argument has to cross four links: from the caller to the Raft leader, and from the leader to its two followers
+    and to the worker.
     """
     jobs = max(1, int(LARGE_VALUES * scale))
     with _measurement() as stack:

@@ -1,4 +1,4 @@
-"""The four loads with which ``perf/jobs.py`` compares many workers of zmesh and of Celery.
+"""The four workloads that ``perf/jobs.py`` uses to compare zmesh and Celery with many workers.
 
 Each job appends its end time to a file. The script counts finished jobs there, so that counting costs the measured
 system nothing.
@@ -22,7 +22,7 @@ BACKLOG_RATE = 40
 CONCURRENT_SPAWNS = 32
 END_TIMES_VARIABLE = "PERF_END_TIMES"
 
-# The arguments are the function's name and the job's duration in seconds.
+# A ``Spawn`` submits one job. It takes the name of the job's function, and the job's duration in seconds.
 Spawn = Callable[[str, float], Awaitable[object]]
 
 

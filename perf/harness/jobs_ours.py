@@ -17,7 +17,8 @@ from harness.mesh import config_of
 from harness.runner import Channel, Job, Role, latency_values, run_on_loop
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 
-AT_ONCE = 50  # concurrent jobs in the step cases
+# This many jobs run concurrently while the CPU time per step is measured.
+AT_ONCE = 50
 SPAWNS = 200  # concurrent spawn calls
 POLL_S = 0.05
 TOKENS_PER_SECOND = 50
@@ -55,7 +56,7 @@ async def waits(context: zmesh.Context) -> int:
 
 @zmesh.function(durable=True)
 async def victim(context: zmesh.Context) -> int:
-    """Hang on the first worker, and return the time at which another worker has resumed the job."""
+    """Block forever on the first worker, which the benchmark kills. On the next worker, return the current time."""
     if await context.step(os.getpid) == os.getpid():
         context.progress(text="waiting")
         await asyncio.Event().wait()
@@ -64,7 +65,10 @@ async def victim(context: zmesh.Context) -> int:
 
 @zmesh.function(durable=True, concurrency=1000)
 async def emits(context: zmesh.Context, tokens: int) -> None:
-    """Emit tokens from a step, as a model call would. Each token is the time at which it was due."""
+    """Emit tokens at a steady rate from a step, like a streaming language model.
+
+    Each token's value is the time at which it should be emitted, so that the reader can compute its delay.
+    """
 
     async def generate() -> None:
         started_ns = time.monotonic_ns()
@@ -105,7 +109,7 @@ class Commands:
         self._served = await self._network.serve(globals()[name])
 
     async def rest(self) -> None:
-        """Stop serving the last function."""
+        """Stop serving the function from the most recent ``serve`` command."""
         await self._served.close()
 
     async def voters(self, count: str) -> dict[str, str]:
@@ -124,7 +128,7 @@ class Commands:
         }
 
     async def count_failed_claims(self) -> None:
-        """Wrap the transaction that claims a job, because no public statistic counts its failures."""
+        """Count failed attempts to claim a job. This patches ``ClaimRequest``, because no public statistic has them."""
         write = ClaimRequest.write
 
         async def write_and_count(request: ClaimRequest) -> Any:
@@ -178,7 +182,7 @@ class Commands:
         return {"at_ns": await self._victim.result()}
 
     async def hold(self, name: str) -> None:
-        """Take a lock and a singleton."""
+        """Acquire a lock and start a singleton. The command ``lost`` later checks that this node has kept both."""
         lock, terms = self._network.coordinator.lock(name), asyncio.Queue[zmesh.Lock]()
         await lock.acquire()
 

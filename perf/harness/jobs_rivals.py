@@ -97,7 +97,8 @@ def postgres_programs() -> Path:
 def postgres(home: Path) -> Iterator[str]:
     """Run PostgreSQL, and yield its URL.
 
-    It has more memory than by default, and fsyncs every commit. It refuses to run as root, so root runs it as nobody.
+    The server gets larger shared buffers than by default, and fsyncs every commit. It refuses to run as root, so in
+    that case it is started as the user ``nobody``.
     """
     programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
     if user is not None:
@@ -177,7 +178,11 @@ def celery_spawn(channel: Channel, job: Job) -> None:
 
 
 def _celery_for_loads(job: Job) -> Any:
-    """Define the tasks of ``jobs_loads``. Celery limits rates per worker, so ``job.count`` workers share the rate."""
+    """Return a Celery app with the tasks that ``jobs_loads`` spawns.
+
+    Celery applies a rate limit to each worker separately, so the rate is divided by the number of workers,
+    ``job.count``.
+    """
     app = _module("celery").Celery(broker=job.address, backend=job.address)
     app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
 

@@ -1,6 +1,6 @@
-"""The zmesh roles of the messaging benchmarks, written with the public API and its defaults.
+"""The zmesh child processes of the messaging benchmarks, written with the public API and its defaults.
 
-Both sides share a home directory, so they belong to the same mesh without an invitation. A node uses whichever
+The processes share a home directory, so they belong to the same mesh without an invitation. A node uses whichever
 transport currently works. Each measurement therefore runs inside ``timed``, which waits for ``job.transport``, and
 fails the run if the traffic used another transport.
 """
@@ -40,7 +40,7 @@ from harness.runner import (
 LISTENING = 1
 CONNECTING = 2
 DEADLINE_S = 10.0
-# A node imports these modules when it starts.
+# A node imports these modules when it starts. Benchmarks import them before forking, so that children start faster.
 NODE_MODULES = (
     "uvloop",
     "cryptography.x509",
@@ -65,7 +65,7 @@ def side(main: Side) -> Role:
 
 
 def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
-    """Return default settings on loopback, but disable any transport that a node would prefer to ``job.transport``."""
+    """Return the default settings for a node on loopback, except that the node is made to use ``job.transport``."""
     return zmesh.NetworkConfig(
         mesh="perf",
         node_id=node_id,
@@ -150,7 +150,8 @@ async def _wait_for_transport(network: zmesh.AgentNetwork, transport: str, timeo
 
 def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpConnection]:
     """Return this process's data connections, keyed by their local and remote port."""
-    # The import is late because ``cliffs.py --against`` uses other checkouts, where this module may not exist.
+    # Import here rather than at the top. ``cliffs.py --against`` loads this file with other versions of zmesh, which
+    # may lack this module.
     from zmesh.base.process.forks import direct_descriptors
 
     first_ports = [node.port for node in network.registry.nodes()]
@@ -178,9 +179,10 @@ def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
 
 
 class Tally:
-    """A handler that counts messages of full size, and takes the time of the first and the last of them.
+    """A handler that counts the measured messages, and records when the first and the last arrived.
 
-    An empty message ends a run that has reached its time limit.
+    Warm-up messages are shorter than ``job.size``, and are counted separately. If the sender reaches its time limit, it
+    ends the run early with an empty message.
     """
 
     def __init__(self, channel: Channel, job: Job) -> None:

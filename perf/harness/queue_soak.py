@@ -26,8 +26,8 @@ GROUP, QUEUE = "soak", "members"
 FIRST_MEMBER, FIRST_PUBLISHER = 10, 20
 PAYLOAD_BYTES = 256
 UP_S = (0.5, 3.0)  # range of the pause before each kill
-# A killed node stays down for one of these times. One is shorter and one is longer than the 10 s after which other
-# nodes take over its messages.
+# A killed node stays down for one of these two times. Other nodes take over its messages after 10 s, so the test covers
+# restarts both before and after a takeover.
 DOWN_S = (0.5, 14.0)
 # Publishers pause between batches, so that their work lasts through several kills.
 PAUSE_S = 0.4

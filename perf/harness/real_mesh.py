@@ -204,7 +204,8 @@ DEATH_S = 20.0
 GROUP_S = 10.0
 GROUP = 8  # processes that start together
 ESTABLISHED = "01"
-LAST_EPHEMERAL = 32_768  # Nodes listen on lower ports.
+# Linux's ephemeral ports start here. Nodes listen on lower ports.
+LAST_EPHEMERAL = 32_768
 
 
 class OutOfTime(Exception):
@@ -279,7 +280,7 @@ class HostProcess:
 
 
 def _be_host(nodes: Sequence[Identity], preset: str, commands: int, answers: int) -> NoReturn:
-    """Serve commands in the forked child, and exit without returning into the script."""
+    """Serve commands in the forked child, and then exit, so that the child never continues the parent's code."""
     status = 1
     try:
         for descriptor in range(3, max(commands, answers) + 1):
@@ -309,7 +310,7 @@ class RealMesh:
         return [host.hear(self._deadline) for host in hosts]
 
     def start(self, group: int) -> None:
-        """Start the nodes in batches of ``group`` processes. After each batch, wait until the seed node knows them."""
+        """Start the nodes, in ``group`` processes at a time. Wait for each batch to join before starting the next."""
         first, *others = self.hosts
         answer = self.all("start", [first], count=1, seeds=[], seed=0)[0]
         self.began_at = answer["began_at"]
@@ -356,7 +357,8 @@ def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
         parts = [made[at : min(at + each, shared)] for at in range(0, shared, each)]
         parts += [[identity] for identity in made[shared:]]
         hosts: list[HostProcess] = []
-        # This keeps the children's garbage collectors from copying the pages that they share.
+        # Exclude the existing objects from garbage collection. Otherwise, each forked child's collector would write to
+        # them, and the kernel would have to copy the shared memory pages.
         gc.freeze()
         for part in parts:
             hosts.append(HostProcess(part, preset))

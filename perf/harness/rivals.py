@@ -102,7 +102,8 @@ class _Connection:
 
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == HEADERS:
-            self.ended += flags & END_STREAM  # Trailers end a call.
+            # A gRPC call ends with a HEADERS frame that has the END_STREAM flag.
+            self.ended += flags & END_STREAM
         elif kind == WINDOW_UPDATE and stream == 0:
             self._window += int.from_bytes(payload, "big")
         elif kind == PING and not flags & ACK:
@@ -138,7 +139,7 @@ class RivalMissing(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rival:
-    """Describes how to download and start a server, and which role acts as its client."""
+    """Describes how to download and start a server. ``role`` names the function in ``ROLES`` that is its client."""
 
     name: str
     variant: str
@@ -316,8 +317,8 @@ def _send_all(pipelines: list[_Pipeline], count: int) -> int:
 def redis(channel: Channel, job: Job) -> None:
     """Time ``XADD log * v PAYLOAD``, whose reply is ``$LENGTH CRLF ID CRLF``.
 
-    ``job.subscribers`` connections share the messages in flight. Redis reads 16 KiB from each connection between
-    fsyncs, so a single connection gets only about 50 messages into each fsync.
+    The messages in flight are spread over ``job.subscribers`` connections. More connections are faster, because Redis
+    reads only 16 KiB, or about 50 messages, from each connection between two fsyncs.
     """
     words = (b"XADD", b"log", b"*", b"v", bytes(job.size))
     one = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)

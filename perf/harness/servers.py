@@ -33,7 +33,7 @@ def free_port(count: int = 1) -> int:
             for port in range(first + 1, first + count):
                 block.append(socket.socket())
                 block[-1].bind(("127.0.0.1", port))
-        except (OSError, OverflowError):  # taken, or above 65535
+        except (OSError, OverflowError):  # A port is in use, or is above 65535.
             for each in block:
                 each.close()
             continue
@@ -87,7 +87,8 @@ def from_debian(*packages: str) -> Callable[[Path], None]:
     def fetch(home: Path) -> None:
         download = ["apt-get", "download", "-qq", *packages]
         if subprocess.run(download, cwd=home, capture_output=True).returncode:
-            if os.getuid() == 0:  # a fresh container has no lists of packages
+            # The download may have failed because apt has no package lists yet, as in a new container.
+            if os.getuid() == 0:
                 subprocess.run(["apt-get", "update", "-qq"], check=True)
             subprocess.run(download, cwd=home, check=True)
         for package in sorted(home.glob("*.deb")):

@@ -38,7 +38,7 @@ def now() -> float:
 
 
 class RecordedCall(NamedTuple):
-    """One recorded call. For a lock, ``seen`` lists the times at which the client still believed that it held it."""
+    """One recorded call. For a lock, ``seen`` lists the times at which ``lock.is_held`` was still true."""
 
     client: str
     name: str
@@ -105,7 +105,9 @@ def _calls_of(path: Path) -> Iterator[RecordedCall]:
 # simultaneous holders would write the same value. The counter rejects any fencing token that is older than the newest
 # that it has seen.
 
-AGAIN_S: Final = 0.002  # pause between attempts to lock the file, which a suspended process may have locked
+# This is the pause between attempts to lock the counter's file. The attempts must not block, because a suspended
+# process may be holding the file lock.
+AGAIN_S: Final = 0.002
 _RECORD: Final = struct.Struct(">QQ?")
 
 
@@ -347,7 +349,10 @@ async def _serve(channel: Channel, job: Job) -> None:
 
 
 async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
-    """While this node is the Raft leader and no voter is missing, write its name to ``path`` for fault injection."""
+    """Keep writing this node's name to ``path`` while it is the Raft leader and the store has all its voters.
+
+    The parent process reads the file to choose which node to kill, suspend or isolate.
+    """
     while True:
         with suppress(zmesh.NetworkError):
             status = await network.state.strong_status(timeout_s=POLL_S)

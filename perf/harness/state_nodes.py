@@ -88,7 +88,7 @@ def _is_complete(status: RaftStatus) -> bool:
 async def hosts_clients(network: zmesh.AgentNetwork, job: Job) -> bool:
     """Wait until the Raft store is ready, and return whether the clients should run on this node."""
     if job.number in (0, VOTERS):
-        # The Raft store starts only when it is first used.
+        # Write a dummy key, because the Raft store starts only when it is first used.
         await network.state.strong("wanted", timeout_s=START_S).put(b"")
     if job.number == VOTERS:
         return True
@@ -200,7 +200,7 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Report and return whether this node runs the clients. Return only when the script says to continue."""
+    """Tell the parent process whether this node runs the clients, wait for its signal, and return that answer."""
     is_asking = await hosts_clients(network, job)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
@@ -221,7 +221,7 @@ async def write(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 @node
 async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Measure concurrent reads, after a fifth as many writes for comparison."""
+    """Measure concurrent reads. For comparison, first measure writes, with a fifth as many operations."""
     if await _takes_part(network, channel, job):
         put, value = writing(network, job), network.state.strong(KEY)
         await run_concurrently(put, job, job.warmup)
@@ -264,9 +264,10 @@ async def report_leadership(network: zmesh.AgentNetwork, channel: Channel, _job:
 
 @node
 async def write_continuously(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Write continuously, and on request report the longest gap between successes since the last report.
+    """Write continuously. When the parent process asks, report the longest recent gap between successful writes.
 
-    The report waits for a write that began after the request, so it includes an outage that is in progress.
+    A report covers the time since the previous report. It is sent only after a new write has succeeded, so that it
+    includes the whole of an outage that is in progress.
     """
     value = network.state.strong(KEY, timeout_s=START_S)
     await value.put(b"")
@@ -366,7 +367,10 @@ def _as_text(times_ns: list[int]) -> str:
 
 @node
 async def write_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Write many keys, and a few more while the peer is considered dead. Report the traffic of catching it up."""
+    """Write many keys, and then a few more while the peer is suspended and considered dead.
+
+    Report this node's byte counters before and after the peer catches up.
+    """
     await _until_nodes(network, 2)
     for number in range(job.count):
         await network.state.register(f"{KEYS}{number}").set(number)

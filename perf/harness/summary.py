@@ -27,7 +27,8 @@ from harness.runner import (
 )
 
 WIDTH = 100
-NOISY_SPREAD = 0.3  # (maximum - minimum) / median, above which a result is marked
+# A result is marked as noisy if (maximum - minimum) / median of its runs exceeds this value.
+NOISY_SPREAD = 0.3
 TRANSPORT_NAMES = {UNIX: "Unix socket", TLS: "TLS", CURVE: "CURVE", "": "Unix socket"}
 HEADINGS = {
     "messages_per_second": "messages/s",
@@ -46,7 +47,10 @@ ONE_MACHINE = (
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The title and the columns that some cases share. The first metric is compared and drawn."""
+    """The title and the columns of a table of results, which can hold several cases.
+
+    Only the first metric is compared with the baselines.
+    """
 
     title: str
     metrics: tuple[str, ...]
@@ -90,7 +94,7 @@ def _svg_file(text: str) -> Path:
 
 
 class ProgressLine:
-    """Shows the current measurement on standard error: in place on a terminal, and otherwise one line for each."""
+    """Shows the current run on standard error. On a terminal, each line overwrites the previous line."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -195,7 +199,7 @@ class Summary(Results):
         return next(row for row in self.figure_rows(workload.case) if (row.system, row.variant, row.metric) == key)
 
     def _baselines(self, workload: Workload, ours: Contender) -> list[Contender]:
-        """The fastest comparable baseline that blocks, and the fastest on the same event loop."""
+        """Return the fastest blocking baseline for ``ours``, and the fastest baseline on the same event loop."""
         rivals = [each for each in workload.contenders if each.is_rival_of(ours) and not each.is_detail]
         fastest = min if workload.table.lower_is_better else max
         groups = ([each for each in rivals if not each.loop], [each for each in rivals if each.loop])

@@ -42,14 +42,18 @@ from harness.summary import Summary, Table, Workload, size_label
 
 SINK = "perf.sink"
 ECHO = "perf.echo"
-FAN_OUT = "perf.fan-out"  # the topic, and the capability of the agent that starts subscribers
+# The fan-out case publishes to this topic. The agent that starts the subscribers has a capability of the same name.
+FAN_OUT = "perf.fan-out"
 DURATION_S = 2.0  # length of a run with --scale 1
 DISCOVERY_S = 15.0
-UPGRADE_S = 5.0  # a link may start on ZeroMQ, and move to TLS when both nodes have made their certificates
+# Wait up to this long for the link to switch to TLS. It uses ZeroMQ until both nodes have created their TLS
+# certificates.
+UPGRADE_S = 5.0
 BURST_BYTES = 16_384  # bytes sent between two checks of the time limit
 POLL_S = 0.05
 MAX_SUBSCRIBERS = 32  # Each subscriber is a process on the server's machine.
-# This is the idle timeout of the stream that keeps the subscribers alive. That stream is idle during all runs.
+# The server keeps its subscriber processes running while the measuring node holds a stream open. The stream carries
+# nothing during the runs, so it needs this long idle timeout.
 MAX_FAN_OUT_S = 86_400.0
 MARKER_BYTES = 8  # size of the message that ends a fan-out run
 CONNECTIONS = {"unix": UNIX, "tls": TLS}
@@ -163,7 +167,7 @@ def subscribe(channel: Channel, job: Job) -> None:
         return None
 
     async def serve() -> None:
-        # The server's settings apply, except for its name and its ports.
+        # Use the same ``ZMESH_*`` settings as the ``--serve`` process, but with another node name and free ports.
         listen = zmesh.NetworkConfig().listen
         any_port = listen and f"{listen.rpartition(':')[0]}:0"
         config = zmesh.NetworkConfig(node_id=None, listen=any_port, bootstrap=(job.address,))
@@ -173,7 +177,7 @@ def subscribe(channel: Channel, job: Job) -> None:
             channel.tell(agent_id=agent.agent_id)
             await channel.until_ended()
 
-    # On Ctrl-C, the server stops its subscribers.
+    # Ignore Ctrl-C. The ``--serve`` process receives it too, and stops this subscriber.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     run_on_loop(job.loop, serve())
 
@@ -267,7 +271,8 @@ async def _node_info(network: zmesh.AgentNetwork, target: Target) -> zmesh.NodeI
 async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Measured:
     payload = os.urandom(case.size)
     try:
-        await case.measure(target, payload, duration_s / 10)  # warms up, and opens the congestion window
+        # A short warm-up lets the link's congestion window grow before the measurement.
+        await case.measure(target, payload, duration_s / 10)
         return await case.measure(target, payload, duration_s)
     except (zmesh.UnknownAgent, zmesh.PeerLost):
         raise SideFailed(

@@ -83,7 +83,10 @@ async def _serve(pipe: Connection, numbers: Sequence[int], home: Path, settings:
 
 
 class WholeMesh:
-    """The processes of a mesh. Node 0 has its own process, and so does the last node, which can be killed alone."""
+    """The processes of a mesh.
+
+    Node 0 has its own process. So does the last node, so that it can be killed without killing other nodes.
+    """
 
     def __init__(self, nodes: int) -> None:
         self.nodes = nodes
@@ -132,7 +135,8 @@ class WholeMesh:
         """Return the CPU time so far of the event loops, of libzmq's threads, and of all threads."""
         used: dict[str, float] = defaultdict(float)
         for pid in self.pipes:
-            used["all"] += time.clock_gettime_ns(~pid << 3 | 2) / 1e6  # the clock of clock_getcpuclockid(3)
+            # The expression computes the id of the process's CPU clock, as clock_getcpuclockid(3) does on Linux.
+            used["all"] += time.clock_gettime_ns(~pid << 3 | 2) / 1e6
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 with contextlib.suppress(OSError):  # the thread has ended
                     is_zeromq = (thread / "comm").read_text().startswith("ZMQ")
@@ -141,7 +145,7 @@ class WholeMesh:
         return used
 
     def pss_mb(self) -> float:
-        """The memory of all processes, with shared pages divided among those that share them."""
+        """Return the total memory of all processes. A shared page is divided among the processes that use it (PSS)."""
         lines = (line for pid in self.pipes for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines())
         return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 

@@ -1,9 +1,11 @@
 """How the programs get their settings, and how commands are declared and parsed.
 
-The settings classes hold what the user has given by flags, variables and the configuration file; ``zmesh.base.config``
-defines those flags. The decorators ``network_command`` and ``disk_command`` add a ``Command`` with its ``Argument``
-objects to ``COMMANDS``. The parsers of the shell and of the prompt, the help, and the completion scripts are all built
-from that table.
+The settings classes hold the values from flags, environment variables and the configuration file. ``zmesh.base.config``
+defines the flags.
+
+A command can be run in a shell, as ``zmesh COMMAND``, or at the interactive prompt of ``zmesh-node``. The decorators
+``network_command`` and ``disk_command`` add a ``Command`` to the table ``COMMANDS``. The parsers, the help and the
+completion scripts are all built from that table.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ class NodeSettings(CommonSettings):
     grace_period_s: float | None = None
     hang_timeout_s: float | None = None
     worker_memory_limit: int | None = None
-    # "" selects the defaults of ``NodeLog``, which differ between the node's own events and other log messages.
+    # By default (""), the node's own events are logged from INFO up, and other messages from WARNING up.
     log_level: str = ""
     http: str | None = None
     http_certificate: str | None = None
@@ -154,7 +156,7 @@ def load_settings(
     arguments: argparse.Namespace,
     environment: Mapping[str, str] = os.environ,
 ) -> SettingsT:
-    """Collect the settings of a program from its arguments, the variables and the file.
+    """Collect the settings of a program from its flags, environment variables and the configuration file.
 
     Raises ``ConfigurationError``.
     """
@@ -167,7 +169,10 @@ def keystore_of(config: NetworkConfig) -> Keystore:
 
 
 def local_addresses(config: NetworkConfig) -> list[str]:
-    """Return the addresses of this machine's nodes, except workers, which may have outlived their supervisor."""
+    """Return the addresses of the nodes that are running on this machine, for use as bootstrap addresses.
+
+    Worker processes are left out, because a worker may still be running after its supervisor has died.
+    """
     if config.mesh is None and config.join is not None:
         return []  # The join string provides the mesh's name and addresses.
     keystore = keystore_of(config)
@@ -193,7 +198,8 @@ class Parser(argparse.ArgumentParser):
         """Raise the message as a ``ConfigurationError``."""
         words = self._words
         self._words = []
-        # The missing argument may have been mistaken for an option.
+        # A required argument seems to be missing if it starts with "-", because argparse takes it for an option. In
+        # that case, report the unknown option instead.
         if "arguments are required" in message:
             for word in words[: words.index("--") if "--" in words else None]:
                 self._check_known(word)
@@ -204,7 +210,7 @@ class Parser(argparse.ArgumentParser):
         raise ConfigurationError(f"{message}{advice}")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse the arguments. An unknown one is an error with a suggestion."""
+        """Parse the arguments. Unlike argparse, reject an unknown argument, and suggest a correction."""
         if (default := DEFAULTS.get(self.prog.removeprefix("zmesh "))) is not None:
             first = args[0] if args else "-"
             args = [default, *args] if first.startswith("-") and first not in ("-h", "--help") else args
@@ -214,7 +220,8 @@ class Parser(argparse.ArgumentParser):
             self._check_known(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
         lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
-        # argparse ends a positional list at the first option, so append the words that follow the option.
+        # argparse stops filling a positional list at the first option, and treats later positional arguments as
+        # unknown. Move them to the list.
         while lists and unknown and not unknown[0].startswith("-"):
             word = self._get_value_or_fail(lists[0], unknown.pop(0))
             setattr(arguments, lists[0].dest, [*getattr(arguments, lists[0].dest), word])
@@ -259,7 +266,7 @@ class Parser(argparse.ArgumentParser):
             return
         if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
             advice = f"; use '{_FOREIGN_COMMANDS[value]}' instead"
-        # ``admit`` is only in ``COMMANDS`` once ``zmesh.tools.node`` has been imported.
+        # ``admit`` is named explicitly, because it is missing from ``COMMANDS`` until ``zmesh.tools.node`` is imported.
         elif value in (*COMMANDS, "admit") and self.prog == "zmesh":
             advice = f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
         # This case is a shell-only command that was typed at the node's prompt.
@@ -321,8 +328,8 @@ def check_utf_8(text: str) -> str:
 class Argument(msgspec.Struct, frozen=True):
     """An argument of a command, or an option if its name begins with dashes.
 
-    At the prompt, options are parsed only for the commands of a group, such as ``state get``, and for commands with
-    ``has_prompt_options``. Other commands treat a word with dashes as text.
+    The interactive prompt of ``zmesh-node`` normally treats a word with dashes as ordinary text. It does parse options
+    for subcommands, such as ``state get``, and for commands with ``has_prompt_options``.
     """
 
     name: str
@@ -403,17 +410,20 @@ class Command(msgspec.Struct, frozen=True):
     in_node: Callable[..., Reports] | None = None
     # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
-    # In JSON output at the node's prompt, the reports are listed under this key. It is "" if there is only one report.
+    # When the prompt of ``zmesh-node`` prints JSON, it puts the command's reports in a list under this key. The key is
+    # "" for a command that yields only one report.
     listed_as: str = ""
     in_shell: bool = True
-    # At the prompt, the command takes options as it does in a shell.
+    # If set, the command also accepts its options at the prompt of ``zmesh-node``, and not only in a shell.
     has_prompt_options: bool = False
-    # Only a running node of this machine can execute the command, so ``zmesh`` never joins the mesh for it.
+    # If set, only a running node of this machine can execute the command. ``zmesh`` does not join the mesh to run it.
     needs_node: bool = False
-    # This function gets the parsed arguments, and returns the names of the files to read on the caller's side. ``run``
-    # receives their contents by name, in its parameter ``files``.
+    # This function takes the parsed arguments, and returns the names of the command's input files. The process that the
+    # user invoked reads them, even if a node executes the command. ``run`` then gets a parameter ``files``, which maps
+    # each name to the file's contents.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
-    # The command runs until it is interrupted. It is not available at the prompt, which it would block.
+    # If set, the command runs until it is interrupted. The prompt of ``zmesh-node`` refuses such a command, which would
+    # block it.
     is_endless: bool = False
 
     def all_arguments(self) -> Iterator[Argument]:
@@ -441,7 +451,7 @@ class Command(msgspec.Struct, frozen=True):
 
 
 def parse_as(parse: Callable[[str], T], expected: str) -> Callable[[str], T]:
-    """Wrap ``parse`` so that a ``ValueError`` becomes a ``UsageError`` that names the wanted form."""
+    """Wrap ``parse`` so that a ``ValueError`` becomes a ``UsageError``. ``expected`` describes valid input."""
 
     def parsed(text: str) -> T:
         try:
@@ -529,7 +539,7 @@ GROUPS = {
     "authority": "manage the mesh's certificate authority (CA): list, delegate, back up and restore it",
     "raft": "manage the Raft store and its voters",
 }
-# A group's name without a subcommand runs this subcommand.
+# This maps a command group to its default subcommand: ``zmesh jobs`` runs ``zmesh jobs list``.
 DEFAULTS = {"jobs": "list"}
 
 RunT = TypeVar("RunT", bound=Callable[..., Reports])
