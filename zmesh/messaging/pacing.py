@@ -15,11 +15,12 @@ from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 
 T = TypeVar("T")
 
-# The token bucket gains one token, which allows one immediate flush, per this much idle time between sends. A flush
-# takes about a tenth as long.
+# A sender earns one token for each ``TOKEN_S`` of idle time between its sends. Each token allows one immediate flush,
+# which takes about a tenth of that time.
 TOKEN_S: Final = 0.00025
 MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
-# The bucket is larger for a sender that blocks the event loop, because the loop cannot flush its messages.
+# A sender that blocks the event loop may save up more tokens. Its messages need immediate flushes, because a blocked
+# loop cannot send a batch.
 MAX_BLOCKED_TOKENS: Final = 256
 BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
 BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
@@ -27,8 +28,8 @@ YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this l
 # A sender that is in a tight loop or in a handler yields to the event loop only after this long. Yielding suspends a
 # handler, which lets the agent's next message start before the current one is finished.
 LATE_YIELD_AFTER_S: Final = 1.0
-# A sender that blocks the event loop between sends also stalls large messages in transit. So its send waits for them,
-# for up to this fraction of the time since its previous send.
+# Large messages make no progress while a sender blocks the event loop. Each send by such a sender therefore lets the
+# loop transmit them, for up to this fraction of the time since the previous send.
 DRAIN_SHARE: Final = 0.1
 MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
 # All sends in this interval share one wait for connections, so that a loop over many new peers stays fast.
@@ -41,8 +42,8 @@ class SendPacer:
 
     A batch is flushed in the next tick of the event loop, which never comes if the program blocks between its sends. So
     pauses between sends fill a token bucket, and each token pays for one immediate flush. When the bucket is empty,
-    messages are batched for ``BATCHING_S``. A thread ends that period: the loop may be blocked, and reading the clock
-    would slow down every message. Senders use the pacer like this::
+    messages are batched for ``BATCHING_S``. A timer thread ends the batching, because a blocked loop runs no timers,
+    and reading the clock for every message would be too slow. Senders use the pacer like this::
 
         is_due = get_ident() != pacer.batching_thread and pacer.take_token()
         receipt = ...

@@ -1,9 +1,9 @@
 """The open requests of a node: their answers, deadlines, progress reports and items.
 
-An open request is stored in its outbox, by number, and nowhere else. So an answer costs one lookup and leaves nothing
-behind. Expired requests are found by a scan of the open requests of an outbox, but only once the earliest deadline
-since the last scan has passed. Under steady load, there is therefore one scan per timeout period. A scan takes about 50
-ns per open request.
+Each open request is stored only in the outbox that sent it, keyed by its record number. Matching a reply therefore
+takes one dictionary lookup, and there is no timer to cancel. Instead, an outbox's requests are scanned for timeouts
+when its earliest recorded deadline passes. Under steady load, that is one scan per timeout period. A scan takes about
+50 ns per open request.
 
 Deadlines propagate: each request carries its remaining time, which also limits the requests that its handler makes.
 Only durations are sent, so clocks need not agree. While a handler runs, the context variable ``DEADLINE`` holds its
@@ -76,7 +76,8 @@ CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
 STALL_S: Final = 0.5  # The event loop counts as stalled if a timer is later than this.
-# While a ``FollowedRequest`` is open, a timer runs at this interval to measure stalls of the event loop.
+# While a request with progress, keepalives or a stream is open, a timer runs at this interval. The timer's lateness
+# shows whether the event loop has stalled.
 STALL_CHECK_S: Final = 0.1
 # A handler's node sends several keepalives per ``idle_timeout_s``, because some of them may be late.
 KEEPALIVES_PER_TIMEOUT: Final = 4
@@ -105,11 +106,12 @@ class OpenRequests:
         # These outboxes may have requests with a deadline, so ``expire`` checks them.
         self._outboxes: dict[Outbox, None] = {}
         self._followed: dict[OpenRequest, FollowedRequest] = {}
-        # Maps each wait in ``unless_dead`` to its outbox, or to the error with which that outbox has failed.
+        # Each task that waits in ``unless_dead`` has an entry here: its timeout scope, and the outbox to the peer that
+        # it needs. If that peer is lost, ``fail`` replaces the outbox with the error to raise, and expires the scope.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Await ``waiting``, which ends when a request may be sent. Raises ``RequestTimeout`` or ``PeerLost``."""
+        """Await ``waiting``, the wait for room to send a request. Raises ``RequestTimeout`` or ``PeerLost``."""
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
@@ -147,9 +149,9 @@ class OpenRequests:
     ) -> OpenRequest:
         """Create a request, which the caller must add to its outbox now. To stop waiting for it, call ``give_up``.
 
-        ``spent_s`` is the part of ``timeout_s`` that was spent waiting for credit. The future raises
-        ``RequestTimeout``, ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items,
-        until ``unfollow``.
+        ``spent_s`` is the part of ``timeout_s`` that was spent waiting for credit. The request's future may raise
+        ``RequestTimeout``, ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. Progress reports and stream items are
+        passed to ``followed`` until the caller calls ``unfollow``.
         """
         now = self.clock()
         outbox = route.outbox
@@ -165,7 +167,7 @@ class OpenRequests:
         return request
 
     def give_up(self, request: OpenRequest) -> None:
-        """Forget a request whose caller has stopped waiting, and cancel its handler, unless it has ended."""
+        """Forget a request whose caller has stopped waiting. If the request is still open, cancel its handler."""
         self.unfollow(request)
         outbox = request.route.outbox
         if outbox.requests.pop(outbox.number_of(request), None) is not None:
@@ -283,7 +285,7 @@ class OpenRequests:
     ) -> int:
         """Pass a batch of progress reports or stream items to their requests. Raises ``ProtocolViolation``.
 
-        Returns 0, because these records retain none of the link's flow control credit.
+        Returns the bytes of flow control credit that the records still occupy on the link, which is always 0.
         """
         now = self.clock()
         followed = None
@@ -332,7 +334,8 @@ class FollowedRequest:
         self.sink = sink
         # These stream items have arrived, and have not been read yet.
         self.items: deque[bytes] = deque()
-        self.waiter: Future[None] | None = None  # The consumer awaits this for the next item, or the end.
+        # The stream's consumer awaits this future until the next item arrives or the stream ends.
+        self.waiter: Future[None] | None = None
 
     def deadline(self, now: float) -> float:
         """Return the time at which the request times out, if nothing more arrives."""
@@ -340,7 +343,7 @@ class FollowedRequest:
 
     @property
     def offset(self) -> int | None:
-        """How many items of the stream have arrived; None if this is no stream."""
+        """The number of stream items that have arrived, or None if the request is not a stream."""
         return None if self.sink is None else self.sink.offset
 
     def begin(self) -> tuple[tuple[Kind, bytes], ...]:

@@ -468,7 +468,8 @@ class Node:
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages.
 
-        ``leaving`` is the task that has asked the node to leave. If it is a message handler, it is not cancelled.
+        ``leaving`` is the task that has asked the node to leave. Running message handlers are cancelled, except for
+        that task.
         """
         if is_terminating() and not self.config.client:
             await self.finish_running_work()
@@ -491,7 +492,8 @@ class Node:
             await self.inventory.leave()
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
-            # Only log the count, which includes internal messages. Agents' lost messages are reported elsewhere.
+            # Log this without reporting a loss, because the count includes internal messages. Lost messages of agents
+            # are reported separately.
             logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:

@@ -34,7 +34,7 @@ class CertificateIssuer(NamedTuple):
 
     # The address has the form "tcp://HOST:PORT".
     address: str
-    # This is True if the node has the root CA key, and False if it only has a delegation.
+    # This is True if the node has the root CA key, and False if the root CA has delegated authority to it.
     is_founding: bool
     # If the node cannot be reached directly, this returns local addresses that forward to it through relays.
     port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = None
@@ -160,7 +160,7 @@ class ControlPlaneApi(Protocol):
         """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
 
     def expect_joins(self, node_ids: Sequence[str]) -> None:
-        """Expect these nodes to start and dial this node, so that many can be admitted in one membership change."""
+        """Note that these nodes are about to join, so that they can be admitted in a single membership change."""
 
     def find(self, node_id: str) -> None:
         """Search for a route to a member, because a message is waiting. A ``ControlNotice`` reports the result."""

@@ -100,16 +100,16 @@ class Registry:
         """Yield a snapshot, and then every change of ``nodes()`` and ``agents()`` once, in order and without gaps.
 
         The snapshot is made when the iteration begins. It has a NODE_JOINED for each node, an AGENT_ADDED for each
-        agent, and NODE_SUSPECTED, NODE_DIED or NODE_LEFT where that applies. ``RegistryView`` makes lists of the
-        events. ``last_heartbeat`` alone has no events of its own.
+        agent, and NODE_SUSPECTED, NODE_DIED or NODE_LEFT where that applies. Use ``RegistryView`` to rebuild the lists
+        of nodes and agents from the events. A change of only ``last_heartbeat`` causes no event.
 
         A change of a node has one event, and not one for each of its agents. A node that dies keeps its agents, as
         DISCONNECTED, for ``resume_window_s``, because it may only be suspended. Then AGENT_REMOVED follows. A node that
         is back before then causes no new AGENT_ADDED.
 
-        Up to 65,536 events wait for a slow reader. A reader that falls further behind gets ``NetworkError`` after
-        those events, and must call ``watch`` again. Other readers are not affected. The iteration ends with the
-        network.
+        Up to 65,536 events are buffered for a slow reader. A reader that falls further behind gets ``NetworkError``
+        after those events, and must call ``watch`` again. Other readers are not affected. The iteration ends when this
+        node leaves the mesh.
         """
         return self.table.watch()
 
@@ -249,7 +249,10 @@ class Registry:
         return self.table.index.queues_of(group)
 
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
-        """Internal. Return a queue group's available members, or all if none is, as sorted (id, node, weight)."""
+        """Internal. Return a queue group's available members, as sorted (id, node, weight).
+
+        If no member is available, all members are returned.
+        """
         return self.table.index.members(queue, self._why_idle)
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
@@ -262,7 +265,7 @@ class Registry:
     # -- removal -------------------------------------------------------------------------------------------------------
 
     def forget_agents(self, node_id: str) -> None:
-        """Internal. Remove the agents of a node until it returns, because messages for it are no longer held."""
+        """Internal. Remove an absent node's agents once messages are no longer buffered for its return."""
         self.table.forget_agents(node_id)
 
     def forget(self, node_id: str) -> None:
@@ -287,7 +290,7 @@ class RegistryView:
         self._agents: dict[tuple[int, str], AgentNode] = {}
 
     def apply(self, event: RegistryEvent) -> None:
-        """Apply the next event. The first one must be the first that ``watch`` yields."""
+        """Apply the next event. Pass all events that ``Registry.watch`` yields, in order, starting with the first."""
         node_id = event.node.node_id
         agent = event.agent
         self._nodes[node_id] = event.node

@@ -122,7 +122,8 @@ logger = logging.getLogger("zmesh")
 
 # This long before its certificate expires, a machine is warned, and may enrol again.
 RENEW_AHEAD_MS = 30 * DAY_MS
-# A client's certificate is valid for this long. Commands run for seconds, and the rest allows for clock skew.
+# A client's certificate is valid for this long. Most commands need only seconds, but a long lifetime tolerates clock
+# skew between machines.
 CLIENT_LIFE_MS = 2 * DAY_MS
 # A machine gives its certificates random serial numbers, which are long enough to be unique.
 SERIAL_BYTES = 7
@@ -135,7 +136,8 @@ CLOCK_SET_BACK_MS = 1_000_000
 MAX_INCARNATION_DIGITS = 19
 
 MACHINE = "machine"
-RESTORED_ON = "restored"  # the file that names the machine on which the root CA key was restored
+# This file names the machine on which the root CA key was restored.
+RESTORED_ON = "restored"
 # This placeholder is stored if the name of the machine that created the Raft store is unknown.
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
@@ -163,7 +165,8 @@ class Keystore:
         self._directory = home / mesh
         self._nodes = NodeStore(self._directory / "nodes")
         self._rulings: Rulings | None = None
-        self._rulings_key = b""  # the root CA public key with which ``_rulings`` was opened
+        # This is the root CA public key with which ``_rulings`` was opened.
+        self._rulings_key = b""
 
     def exists(self) -> bool:
         """Whether this machine is a member of the mesh: it has created it, or was enrolled in it."""
@@ -252,8 +255,9 @@ class Keystore:
     def restore_authority(self, code: str, now_ms: int, *, new_strong_store: bool) -> None:
         """Restore the root CA key on this machine, a member of the mesh. Raises ``KeystoreError``, ``UsageError``.
 
-        The lost machine may also have created the mesh's Raft store. With ``new_strong_store``, this machine creates
-        a new one. Do that only if no node has the old one any more. It can also be done in a later call.
+        The machine that had the key before may also have created the mesh's Raft store. With ``new_strong_store``, this
+        machine creates a new Raft store. Use that option only if no node still has the old store. You can also restore
+        the key first, and call this method again later with the option.
         """
         mesh = self._mesh()
         directory = self._directory / "authority"
@@ -375,8 +379,9 @@ class Keystore:
         return name
 
     def is_disk_full(self) -> bool:
-        """Whether the disk is full. If there is room, this also refills the reserve file for starting nodes."""
-        with suppress(OSError):  # a missing directory is reported by the code that writes to it
+        """Return whether the disk is full. If it is not, reserve space so that nodes can start on a full disk later."""
+        # Ignore a missing directory, which the code that writes to it will report.
+        with suppress(OSError):
             if spare_bytes(self._directory) < HEADROOM_BYTES:
                 return True
             keep_shared_reserve(self._directory)
@@ -486,7 +491,8 @@ class Keystore:
             data = read_private(self._nodes.path(node.node_id) / GATEWAY)
             if data is None:
                 continue
-            with suppress(ValueError, KeyError, TypeError):  # a damaged file is ignored
+            # Ignore a damaged file.
+            with suppress(ValueError, KeyError, TypeError):
                 content = json.loads(data)
                 if content["pid"] == node.pid:
                     found.append(str(content["url"]))
@@ -545,8 +551,8 @@ class Keystore:
     def is_member_by(self, invitation: Invitation, now_ms: int) -> bool:
         """Whether this machine is a member of the invitation's mesh already, with a certificate that has not expired.
 
-        Raises ``KeystoreError`` if the directory has another mesh that cannot be set aside. So call this before you
-        redeem the invitation.
+        Call this before you redeem the invitation. It raises ``KeystoreError`` if the directory holds a different mesh
+        that cannot be replaced, because that mesh has other machines or running nodes.
         """
         if not self.exists():
             return False
@@ -575,8 +581,8 @@ class Keystore:
     def save_enrolled(self, enrolled: Enrolment) -> None:
         """Store the result of an enrolment. From now on, nodes without a configured ``mesh`` start in this mesh.
 
-        If this machine was alone in another mesh here, that mesh is renamed, and can still be opened under its new
-        name. Raises ``KeystoreError`` if it has other members, or running nodes.
+        If the directory already holds a different mesh, the old mesh is renamed, and can still be opened under its new
+        name. Raises ``KeystoreError`` instead if the old mesh has other machines or running nodes.
         """
         mesh = MeshFile(self._name, enrolled.authority_public, enrolled.gate_secret)
         node = StoredNode(enrolled.name, enrolled.keys, enrolled.certificate)
@@ -693,20 +699,26 @@ class Keystore:
 class RunningNode(Struct, frozen=True):
     """A node of this home directory that is running now."""
 
-    node_id: str  # the node's name
-    pid: int  # the id of its process
-    addresses: tuple[str, ...]  # "tcp://HOST:PORT" of its introduction port, best first
-    relays: tuple[str, ...] = ()  # its relays, for nodes that cannot connect to it directly
-    # If the node can reach a peer in only one direction, this message gives the cause and the remedy.
+    node_id: str
+    """The node's name."""
+    pid: int
+    """The id of the node's process."""
+    addresses: tuple[str, ...]
+    """The addresses at which the node accepts new peers, as "tcp://HOST:PORT", best first."""
+    relays: tuple[str, ...] = ()
+    """The relays that forward traffic to the node, for peers that cannot connect directly."""
     no_way: str = ""
+    """The cause and the remedy if the node can reach a peer in only one direction, or else an empty string."""
 
 
 @exported_from("zmesh.security")
 class StateFiles(NamedTuple):
     """The files with a node's shared state. They may not exist."""
 
-    weak: Path  # ``state.sqlite``
-    strong: Path  # ``strong.sqlite``
+    weak: Path
+    """The weak store's file, ``state.sqlite``."""
+    strong: Path
+    """The Raft store's file, ``strong.sqlite``."""
 
     @classmethod
     def of(cls, directory: Path) -> StateFiles:
@@ -725,10 +737,10 @@ class IdentityLock:
         self, identity: Identity, incarnation: int = 0, directory: Path | None = None, lock: FileLock | None = None
     ) -> None:
         """Internal. Only zmesh creates these objects."""
-        # The running node replaces ``identity`` when it renews its certificate.
         self.identity = identity
-        # The incarnation identifies this run of the node, and is greater than that of every earlier run.
+        """The node's name, keys and certificate. The running node replaces this when it renews its certificate."""
         self.incarnation = incarnation
+        """A number that identifies this run of the node, and is greater than that of every earlier run."""
         self._directory = directory
         self._lock = lock
 
@@ -802,7 +814,8 @@ class IdentityLock:
                 lock.release()
 
 
-Claim = IdentityLock  # programs and pickles of the first release use this name
+# This alias keeps the programs and pickles of the first release working.
+Claim = IdentityLock
 
 
 def read_addresses(path: Path) -> tuple[str, ...]:
@@ -831,9 +844,12 @@ def next_incarnation(now_ms: int, last: int) -> int:
 class StoredNode(HoldsSecrets, Struct, frozen=True):
     """A node's keys and certificate chain, as they are stored."""
 
-    name: str  # the node's name
-    keys: NodeKeys  # its secret keys
-    certificate: bytes  # its certificate chain, encoded
+    name: str
+    """The node's name."""
+    keys: NodeKeys
+    """The node's secret keys."""
+    certificate: bytes
+    """The node's encoded certificate chain."""
 
     def identity(self, mesh: MeshFile) -> Identity:
         """Internal. The node's identity in this mesh."""
@@ -955,7 +971,8 @@ class NodeStore:
     def running_at_once(self) -> list[RunningNode]:
         """Like ``running``, but never waits. While another process holds ``guard()``, crashed nodes may be listed too.
 
-        A long list is cached, because all of its nodes may be polling it, which would have a quadratic cost.
+        A long list is cached. Every node on the list may be calling this method, and each call reads the files of all
+        the others, so the total cost would otherwise be quadratic.
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
@@ -1104,15 +1121,16 @@ class NodeIssuer:
         """The names that a starting node tries on the machine with the root CA key, which can certify new names."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            # The user chose the name ``own[0]`` for a particular node, which could not restart if this node took it. So
-            # use ``NAME/2``, ``NAME/3`` and so on.
+            # The user chose the name ``own[0]`` for a particular node. Leave that name free so that the node can
+            # restart, and use ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])
             return
         names = numbered(self.machine)
         for first in names:
             yield first
             own = self.own_names()
-            # The caller could not use ``first``. Either a local node is running under it, or another machine owns it.
+            # The generator resumes here only if the caller could not use ``first``. Either a local node is running
+            # under that name, or another machine owns it.
             if first in own:
                 # Older zmesh versions called additional nodes ``desk-2`` instead of ``desk/2``. Try such stored names
                 # first, so that those nodes find their files. The search takes milliseconds, so skip it if ``first`` is
@@ -1155,7 +1173,8 @@ class NodeIssuer:
             try:
                 return self._certified(name, now_ms)
             except NameTaken:
-                continue  # another machine of the mesh has the same host name
+                # Another machine of the mesh has the same host name, so try the next name.
+                continue
         raise self._in_use(None)
 
     def _certified(self, name: str, now_ms: int) -> StoredNode:
@@ -1197,7 +1216,8 @@ class NodeIssuer:
         """Certify a node or client with this machine's key. Returns the chain, including the machine's certificate."""
         above = decode_chain(issuer.certificate)
         link = above[0]
-        not_before_ms = max(now_ms, link.certificate.not_before_ms)  # the clock here may lag behind the authority's
+        # The new certificate must not start before its issuer's, even if this machine's clock is behind the CA's.
+        not_before_ms = max(now_ms, link.certificate.not_before_ms)
         certificate = Certificate(
             mesh_id=self._mesh_id,
             name=name,

@@ -39,7 +39,8 @@ SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 LOCK_TIMEOUT_S: Final = 10.0
-# The file is checked at most this often. A writer waits this long, so that its change is in effect when it returns.
+# Readers cache the token file for this long. A writer sleeps for the same time after saving, so that all caches have
+# expired when its call returns.
 FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 

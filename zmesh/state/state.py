@@ -152,8 +152,8 @@ class State(SharedState):
     async def contents(self, key: str) -> dict[str, Any]:
         """Return a key's value by data type, such as ``{"counter": 3}``, or an empty dictionary if it has no value.
 
-        For tools that do not know the kind of a key. A document is returned as one Yjs update. A value that is
-        encrypted for other nodes stays encrypted.
+        This is meant for tools that do not know a key's data type. A document is returned as one Yjs update. A value
+        that is encrypted for other nodes stays encrypted.
         """
         shard = await self._store.readable(self._store.use_of(check_state_key(key)), key)
         found: dict[str, Any] = {}
@@ -496,7 +496,7 @@ class StateHost:
         await self.weak.epochs.close()
 
     async def leave(self) -> None:
-        """Replicate the writes that only this node has. Call this before the shutdown waits for acknowledgements."""
+        """Send other nodes the writes that only this node has. Call this before the links are flushed at shutdown."""
         await self.weak.leave()
         self.channel.leave()
 

@@ -39,8 +39,8 @@ from zmesh.transport.tls import TlsConnection, TlsListener
 from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
 from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubSocket
 
-# How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
-# ZAP handler may not know this node yet.
+# If a peer on this machine does not answer on its Unix socket within this time, frames are sent over ZeroMQ. The peer's
+# event loop may be busy, or its authentication (ZAP) handler may not know this node yet.
 UNIX_FALLBACK_S: Final = 0.5
 # How long to wait for TLS before frames go over ZeroMQ. The peer's firewall may drop packets to the TLS port.
 TLS_FALLBACK_S: Final = 0.05
@@ -80,7 +80,7 @@ class PeerTransport:
 
         ``dealer(connected, disconnected)`` creates the ZeroMQ transport to fall back to.
 
-        While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
+        While the transport is open, it registers itself in ``opened``, under the fingerprint of the peer's key.
         """
         self._opened = opened
         self._tasks = tasks
@@ -327,8 +327,8 @@ class NodeTransports:
 
         ``tls_socket`` is a listening socket, on which other machines connect over TLS.
         """
-        # ``loop.time`` is too coarse to time acknowledgements, because uvloop's clock counts whole milliseconds.
-        # ``time_ns`` is exposed directly, because a wrapper that converts its unit would cost an extra call.
+        # Use ``monotonic`` to time acknowledgements, because uvloop's ``loop.time`` has only millisecond resolution.
+        # The wall clock stays in nanoseconds, because a wrapper that converts the unit would cost an extra call.
         self.clock: Callable[[], float] = monotonic
         self.lease_clock: Callable[[], float] = clock_with_sleep()
         self.wall_ns: Callable[[], int] = time_ns

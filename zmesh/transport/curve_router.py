@@ -32,7 +32,8 @@ STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accept
 LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
 # A blocked send polls, because a ROUTER cannot report which of its connections has room again.
 SEND_RETRIES: Final = Backoff(0.001, 0.1)
-# The size of partly received messages is checked at this interval. Each connection adds to it, to limit CPU time.
+# The size of partly received messages is checked every ``SIZE_CHECK_S``. Each check visits all connections, so the
+# interval grows with their number, to limit CPU time.
 SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
 # This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
@@ -115,8 +116,9 @@ class CurveConnection:
 class CurveRouter:
     """A listening ROUTER with CURVE, on the running event loop.
 
-    It has its own context, so its clients share neither the ZAP handler nor the I/O thread with the node's peers. The
-    handler runs on the event loop: while that is blocked, a new client could not be served anyway.
+    The socket has its own ZeroMQ context, so its clients share neither the authentication (ZAP) handler nor the I/O
+    thread with the node's peers. Authentication runs on the event loop. A separate thread would not help, because a new
+    client cannot be served while the loop is blocked.
     """
 
     def __init__(self, host: str, port: int, secret_key: bytes, listener: ConnectionListener) -> None:
@@ -232,7 +234,7 @@ class CurveRouter:
             self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
 
     def _read_and_check_sizes(self) -> None:
-        """Read first, so that complete messages that piled up are not mistaken for one large unfinished message."""
+        """Read the waiting messages, and then check sizes. Unread messages would look like one large unfinished one."""
         self._read_soon()
         self._size_check = self._loop.call_soon(self._check_sizes)
 

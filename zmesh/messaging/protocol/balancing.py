@@ -83,7 +83,10 @@ class Breaker:
         return not self._is_open or (now >= self._retry_at and not self._is_probing)
 
     def begin(self) -> bool:
-        """Begin a request, and call ``ended`` later. Returns whether it is a probe, whose outcome decides the state."""
+        """Record the start of a request. The caller must report the outcome with ``ended``.
+
+        Returns whether the request is a probe: a trial whose success closes the open breaker.
+        """
         if not self._is_open or self._is_probing:
             return False
         self._is_probing = True
@@ -196,7 +199,8 @@ class Chooser(Generic[T]):
         self._rng = rng
         self._next_index = 0
         self._fraction = 0.0
-        # The following fields are caches, which are rebuilt when the list of candidates is no longer this object.
+        # This is the list of candidates from the last call of ``choose``. The caches below are derived from it, and are
+        # rebuilt when ``choose`` gets a different list object.
         self._seen: Sequence[T] | None = None
         self._total_weights: list[int] = []
         self._near: list[T] = []
@@ -293,8 +297,8 @@ class Chooser(Generic[T]):
         return self._round_robin(self._near, key)
 
 
-# A node counts as late after at least this long without an acknowledgement. The delay exceeds the lag of a busy event
-# loop, and still lets a request try three nodes within a second.
+# A node counts as late only after at least this long without an acknowledgement. This is long enough to tolerate a busy
+# event loop, and short enough for a request to try three nodes within a second.
 MIN_LATE_S: Final = 0.2
 LATE_ROUND_TRIPS: Final = 3
 # This is the weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298).
@@ -346,8 +350,9 @@ class AckTimer:
 MAX_ATTEMPTS: Final = 16
 # Only the first attempt and one hedge run at once. More hedges would multiply the load just when it is high.
 MAX_AT_ONCE: Final = 2
-# If a node is late with its acknowledgement, another agent is asked, up to this many at once. A handler that blocks the
-# event loop makes its own node late, so without a limit, one such request would block every node in turn.
+# If a node's acknowledgement is late, the request is also sent to another agent. At most this many attempts run at
+# once. Without a limit, a request whose handler blocks the event loop would make one node after another late, and so
+# spread to all nodes.
 MAX_WHILE_LATE: Final = 4
 
 
@@ -381,8 +386,8 @@ PlanEffect = AskAgent | FinishRequest
 class RequestPlan:
     """Decides when an idempotent request fails over from a lost or late agent, and when a slow request is hedged.
 
-    The first answer ends the request. An error raised by a handler is an answer too, unless another agent is still
-    working on the request. Attempts are numbered from 0.
+    The first reply ends the request. A handler's error ends it too, unless another agent is still working on the
+    request. Attempts are numbered from 0.
     """
 
     def __init__(self, hedge_after_s: float | None = None) -> None:

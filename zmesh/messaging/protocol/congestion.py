@@ -16,9 +16,9 @@ from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
-# The window allows a queueing delay of two round trips, clamped to these bounds. Some queue keeps the path busy while
-# either process is preempted, but a long queue delays urgent messages. Two round trips let this window grow faster than
-# TCP's, so that it does not hold back TCP's slow start.
+# The window is sized so that data queues on the path for two round trips, clamped to these bounds. A short queue keeps
+# the path busy while either process is preempted, but a long queue delays urgent messages. With a target of two round
+# trips, the window grows faster than TCP's own window, and so does not hold back TCP's slow start.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
@@ -28,24 +28,28 @@ FAST_WINDOW_BYTES: Final = 256 * KIB
 # The window grows by at most this factor per round trip. A traffic shaper lets a first burst pass at full speed, so an
 # early measurement can far overestimate the bandwidth.
 MAX_GROWTH: Final = 9
-CHUNKS_PER_WINDOW: Final = 8  # Several chunks keep acknowledgements arriving while the window is full.
+# Large payloads are split so that this many chunks fit in the window. Acknowledgements then keep arriving while the
+# window is full.
+CHUNKS_PER_WINDOW: Final = 8
 MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
 # A payload up to this size is never split.
 MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES
-# With fewer bytes in flight, frames are not measured: they say nothing about the bandwidth, and measuring takes time.
+# A frame is timed only if at least this many bytes are in flight. Lighter traffic reveals nothing about the bandwidth,
+# so timing it would waste CPU time.
 MEASURED_BYTES: Final = 8 * KIB
 # This is the resolution of the timestamps in frames.
 TIMESTAMP_STEP_S: Final = 0.001
 OVERLOAD_FACTOR: Final = 1.5  # If the queue exceeds its target by this factor, earlier estimates are discarded.
 # A window estimate is remembered for at least this long, and at most twice as long.
 MEMORY_S: Final = 2.0
-# If a queueing delay lasts this long, the window shrinks to drain the queue, so that the base delay can be measured
-# again. That costs one round trip.
+# If a queueing delay lasts this long, the window shrinks until the queue has drained. The delay of the empty path is
+# then measured again, which costs one round trip.
 BASE_S: Final = 20.0
 # A peer counts as stalled after this long without an acknowledgement. A slow path is not mistaken for a stall, because
 # even 64 kbit/s deliver the first chunk in this time.
 STALL_S: Final = 1.0
-QUEUED_STALL_S: Final = 3.0  # The limit is higher on a path with a recent queue, which delays acknowledgements.
+# This replaces ``STALL_S`` if frames have recently queued up on the path, because a queue delays acknowledgements.
+QUEUED_STALL_S: Final = 3.0
 
 
 class _Mode(enum.Enum):
@@ -78,8 +82,8 @@ class CongestionWindow:
     not tell a queue on the return path from an outbound queue, and a burst of delayed acknowledgements would look like
     a fast path.
 
-    A peer that stops acknowledging gets no limit, unless its path is known to be slow: a program can then send as much
-    as the credit allows, and is not blocked by a short outage.
+    If the peer stops acknowledging, the window becomes unlimited, unless the path is known to be slow. A program can
+    then send as much as the receiver's credit allows, and is not blocked by a short outage.
     """
 
     __slots__ = (
@@ -123,8 +127,9 @@ class CongestionWindow:
         self._draining_since = inf
         # This is the one-way delay without a queue, plus the offset between the two clocks.
         self._one_way_base_s = inf
-        # This is the fewest bytes that were in flight at any measurement. The minimum delays above already include the
-        # time to transmit that many bytes, so the bandwidth estimate leaves them out.
+        # This is the smallest number of bytes in flight at any measurement. The time to transmit that many bytes is
+        # part of the minimum delays above, and does not show up as queueing. So the bandwidth estimate subtracts these
+        # bytes.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
@@ -132,7 +137,8 @@ class CongestionWindow:
         self._recent_bytes = 0
         self._earlier_bytes = 0
         self._period_ends_at: float | None = None
-        self._draining_since = inf  # While a queue is being drained, the window is minimal.
+        # This is when the window was reduced to its minimum to drain the path's queue. It is infinity otherwise.
+        self._draining_since = inf
         # This is when frames began to queue up on the path.
         self._queued_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
@@ -199,7 +205,8 @@ class CongestionWindow:
         self.measured_from_bytes = MEASURED_BYTES
         queued_s = one_way_s - self._one_way_base_s
 
-        # The spacing with which a burst's frames arrive reveals the bandwidth, long before the path is full.
+        # Estimate the bandwidth from how far apart the frames of a burst arrived. This works long before the path is
+        # saturated.
         spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
         spread_bytes = in_flight - max(frame.oldest_bytes, self._base_bytes)
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
@@ -209,7 +216,7 @@ class CongestionWindow:
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
-        # The queueing delay cannot exceed the round trip. It only seems to if the peer's clock has jumped.
+        # Cap the queueing delay at the round-trip time. A larger value means that the peer's clock has jumped.
         queued_s = min(queued_s, round_trip_s)
         if estimate >= FAST_WINDOW_BYTES:
             self._queued_since = None

@@ -83,7 +83,7 @@ class SendDurableBatch(Struct, frozen=True):
 
 
 class ForgetMessages(Struct, frozen=True):
-    """Delete these messages from the journal, and update their receipts. No later effect names them again."""
+    """An effect: delete these messages from the journal, and update their receipts. No later effect refers to them."""
 
     spans: tuple[SentSpan, ...]
     # The cause is ACKED or EXPIRED.
@@ -127,8 +127,8 @@ class ReceivedSpan(NamedTuple):
         return 1 + self.last - self.first
 
 
-# A journal row stores several messages. If one finishes before an earlier message of its row, it cannot be deleted yet,
-# so this value is stored as its attempt count to mark it as finished.
+# This special attempt count marks a message as finished. A journal row stores several messages, and a finished message
+# cannot be deleted while an earlier message of its row is unfinished.
 ENDED: Final = -1
 
 
@@ -180,10 +180,10 @@ class DeliverSpan(Struct, frozen=True):
     If the handler suspends, the driver must pass it no more messages of this span, and report its progress with
     ``DurableReceiver.handled``.
 
-    With ``must_count_first``, the attempt must be committed to the journal before the handler starts. Otherwise, a
-    message that crashes its process would be retried forever. First attempts usually skip this commit. That is safe
-    while delivery stays less than ``COUNTED_AT_START`` messages ahead of the committed deletions, because a restarted
-    node sets ``must_count_first`` for that many messages of each sequence.
+    If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
+    Otherwise, a message that crashes its process would be retried forever. First attempts usually skip this commit. To
+    make up for that, a restarted node sets ``must_count_first`` for the first ``COUNTED_AT_START`` messages of each
+    sequence. The driver must therefore keep delivery less than that many messages ahead of the last committed deletion.
     """
 
     span: ReceivedSpan
@@ -214,7 +214,8 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 # Each message counts as its payload plus this overhead, which limits a batch to 1024 messages.
 RECORD_BYTES: Final = 64
-SPAN_BYTES: Final = 16 * 1024  # Messages share a row up to this size. A larger message gets its own row.
+# Messages are stored together in one journal row, up to this total size. A larger message gets its own row.
+SPAN_BYTES: Final = 16 * 1024
 BATCH_BYTES: Final = 64 * 1024
 # At most this many bytes may be unacknowledged per node, unless a single message is larger.
 WINDOW_BYTES: Final = 1024 * 1024
@@ -406,8 +407,8 @@ class DurableSender:
     """The sender's protocol: which messages of the journal to send to which node. Inputs return effects, in order.
 
     Each sequence (receiving agent, priority) is a queue. Its messages are sent to the node that has the agent, and are
-    deleted when that node has acknowledged that it stores them. A link loses nothing while it lives. So messages are
-    sent again only after the link was lost, or when the node reports a gap.
+    deleted when that node has acknowledged that it stores them. Links are reliable, so there is no retransmission
+    timer. Messages are sent again only after the link was lost, or when the node reports a gap.
 
     Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
     From this number, the receiver can tell that nothing in between is missing. ``after`` is computed when the message
@@ -417,9 +418,9 @@ class DurableSender:
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
         """Create a sender.
 
-        A message that may be reassigned to another agent stays in the journal after its acknowledgement, as *assigned*
-        to its agent. ``last_assigned(agent, priority)`` returns the number of the last such message, or 0. The next
-        message names that number as its predecessor, so a receiver that has lost the assigned messages reports a gap.
+        Some messages stay in the journal after their acknowledgement, so that they can be reassigned to another agent.
+        ``last_assigned(agent, priority)`` returns the number of the last such message, or 0. The next message is sent
+        with that number as its predecessor. A receiver that has lost the earlier messages then notices a gap.
         """
         self._last_assigned = last_assigned
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
@@ -501,9 +502,10 @@ class DurableSender:
         self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
 
     def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
-        """Process a node's acknowledgement: each sequence (agent, priority, last) is committed there up to ``last``.
+        """Process a node's acknowledgement. Raises ``ProtocolViolation``.
 
-        Raises ``ProtocolViolation``.
+        Each position is (agent, priority, last). The node has committed the messages for that agent and priority up to
+        the number ``last``.
         """
         spans: list[SentSpan] = []
         touched: list[OutboundSequence] = []
@@ -574,7 +576,7 @@ class DurableSender:
         return sequence.max_sent
 
     def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
-        """Stop sending a span that is damaged or reassigned. No effect asks for its deletion from the journal."""
+        """Stop sending messages that are damaged or reassigned. This does not delete them from the journal."""
         sequence = self.sequences[span.to_agent, span.priority]
         for queue in (sequence.out, sequence.waiting):
             entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
@@ -876,8 +878,8 @@ ATTEMPTS: Final = 10
 RETRY: Final = Backoff(0.1, 60.0)
 # After a failed commit, its messages are requested again only after this delay, because the disk may be full.
 UNDO_WAIT_S: Final = 1.0
-# A message that may have crashed a process gets its last attempt while no other suspect message runs. That attempt may
-# take hours, so suspect messages that have had no attempt yet wait for it only this long.
+# A message that is suspected of crashing a process has its last attempt in isolation: other suspect messages must wait.
+# That attempt may take hours, so a message with no recorded attempts stops waiting after this time.
 ISOLATION_S: Final = 5.0
 # A first delivery attempt is normally not written to the journal, so after a crash it is unknown which message was
 # being handled. A restarted node therefore writes each attempt before the handler starts, for this many messages at the
@@ -890,13 +892,13 @@ class DurableReceiver:
 
     Inputs return effects, which must be carried out in order.
 
-    A message is checked on arrival. A new message counts as known before it is committed, but is acknowledged and
-    delivered only after its commit. The driver commits a sequence's messages in the order in which they were checked,
-    and stops at the first commit that fails: ``stored`` checks that.
+    ``first_new`` checks each arriving message for duplicates and gaps. From then on, another copy of the message counts
+    as a duplicate. But the message is acknowledged and delivered only after it is committed to the journal. The driver
+    must commit a sequence's messages in their order of arrival, and stop at the first commit that fails.
 
-    Only the first span of each sequence is delivered, until all its messages have succeeded or failed for good. A
-    message that has failed becomes a span by itself. So order is kept even when attempts fail, and a sequence whose
-    first message waits for its next attempt does not delay other sequences.
+    Each sequence delivers one span at a time. The next span waits until every earlier message has succeeded or failed
+    permanently. A failed message is split off into its own span for the retry. So order is kept even when attempts
+    fail, and a retry delays only its own sequence.
 
     When a process dies, all messages that it was handling are **poison candidates**. A candidate has its last attempt
     while no other candidate runs, so that it becomes a dead letter only if it has killed the process itself.
@@ -918,8 +920,8 @@ class DurableReceiver:
         # These sequences are delivering a message that may have crashed a process before. The value says whether this
         # is the message's last allowed attempt.
         self._candidates: dict[InboundSequence, bool] = {}
-        # The next message of these sequences is also suspected of a crash. It waits for ``_candidates`` to finish, so
-        # that another crash can be blamed on a single message.
+        # These sequences are blocked because their next message is also suspected of crashing a process. They wait for
+        # the deliveries in ``_candidates`` to finish, so that another crash can be blamed on a single message.
         self._blocked: dict[InboundSequence, None] = {}
         self._isolated_until = 0.0
 
@@ -930,8 +932,8 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Load the journal's contents at the start: the last number of each sequence, and the messages in order.
 
-        The last process may have delivered the first messages of each sequence without counting the attempt. So their
-        next attempt is counted before it begins.
+        The previous process may have crashed while handling one of the first messages of a sequence, without recording
+        the attempt. So for those messages, the next attempt is written to the journal before the handler starts.
         """
         for key, last in lasts.items():
             self.sequences[key] = InboundSequence(key, last, self._agent(key.to_agent))
@@ -1069,7 +1071,8 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Finish the delivered messages up to number ``last``. ``cause`` says why, usually that they were handled.
 
-        Pass ``has_begun_next`` if the handler has started on the next message. Otherwise the rest is requeued.
+        Pass ``has_begun_next`` if the handler has started on the next message. Otherwise, the remaining messages of the
+        span are requeued.
         """
         sequence, pending = self._delivered(span)
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
@@ -1088,7 +1091,7 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-        """Drop a span that was to be delivered but is damaged, and no longer in the journal. Its sequence continues."""
+        """Abandon the delivery of damaged messages that are no longer in the journal, and continue with the next."""
         sequence, pending = self._delivered(span)
         self._end(pending)
         self._take_back(sequence)
@@ -1144,8 +1147,9 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Delete the messages that the sender has reassigned to other agents, and resume the sequence.
 
-        These are the messages up to ``last`` that are outside the ranges ``left``. A span is kept if ``is_covered``
-        returns False, which means that the sender does not know the span. A running handler is not interrupted.
+        ``left`` lists the ranges of message numbers that are still assigned to this agent. Other messages up to
+        ``last`` are deleted. The exception is a span for which ``is_covered`` returns False: the sender has no record
+        of that span, and so cannot have reassigned it. A running handler is not interrupted.
         """
         state = self.sequences.get(sequence)
         if state is None:
@@ -1346,8 +1350,8 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # If ``may_begin`` was false, the attempt is written to the journal before the handler starts. That applies
-            # only once: if some of these messages are requeued, their next delivery does not wait for the journal.
+            # Only this delivery may have to wait until its attempt is written to the journal. Set the flag, so that the
+            # rest of the span does not wait again if it is requeued.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
@@ -1357,8 +1361,8 @@ class DurableReceiver:
         Such a message has its last attempt in isolation, so that another crash can be attributed to it.
         """
         is_last = 0 < pending.attempts == self._attempts - 1
-        # Check whether a running candidate is on its last attempt. Such an attempt starts only while ``_candidates`` is
-        # empty, so checking the first entry is enough.
+        # Check whether another suspect message is running its last attempt. Such an attempt starts only while
+        # ``_candidates`` is empty, so it would be the first entry.
         has_last = next(iter(self._candidates.values()), False)
         if (is_last and self._candidates) or (has_last and (pending.attempts or now < self._isolated_until)):
             self._blocked[sequence] = None

@@ -43,7 +43,8 @@ FLAG_PROBE: Final = 1
 FLAG_REWIND: Final = 2
 # ACK_NOW asks the receiver not to delay its acknowledgement, because the sender is waiting for it.
 FLAG_ACK_NOW: Final = 4
-# RESET rejects ``receiver_session``, so the receiver must begin a new session.
+# RESET tells the peer that its session, which the frame names in ``receiver_session``, is rejected. The peer must begin
+# a new session.
 FLAG_RESET: Final = 8
 KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
 
@@ -100,7 +101,8 @@ class Kind(enum.IntEnum):
     STATE = 16
     # Carries published messages (see ``topic_codec.py``), only to nodes that announce ``max_unicast_bytes``.
     UNICAST = 17
-    # Messages between several pairs of agents (``split_interleaved``), for peers that announce ``takes_interleaved``.
+    # Carries messages between several pairs of agents (see ``split_interleaved``). It is sent only to peers that
+    # announce ``takes_interleaved``.
     INTERLEAVED = 18
 
 
@@ -137,9 +139,10 @@ class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     """A batch of consecutive records that share one header. Each list field has one entry per record.
 
-    A large payload, or a chunk of one, is the frame's attachment. Then ``payloads`` is empty, ``part`` is
-    ``(total_bytes, offset)``, and the frame has no other record group. ``ids`` and ``timestamps`` are None unless the
-    sender's user has set them. Otherwise they are derived from the records' numbers and the frame.
+    A large payload, or a chunk of one, is sent outside the encoded frame, as its attachment. Then ``payloads`` is
+    empty, ``part`` is ``(total_bytes, offset)``, and the frame has no other record group. ``ids`` and ``timestamps``
+    are None unless the sending program has set them. If they are None, the receiver derives them from the record
+    numbers and the frame.
     """
 
     kind: Kind
@@ -153,7 +156,7 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     ids: list[str] | None = None
     timestamps: list[_Timestamp] | None = None
     part: tuple[_Number, _Number] | None = None
-    # Without an annotation, this is not a serialized field. Only the subclass ``EncodedRecordGroup`` sends it.
+    # This is a class-level default, and is not serialized. The subclass ``EncodedRecordGroup`` makes it a field.
     encoding = Encoding.BYTES
 
 
@@ -256,7 +259,7 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     from_agent: _AgentId
     payloads: list[bytes]
     keys: list[str] | None = None
-    # Without an annotation, this is not a serialized field. Only the subclass ``EncodedTopicRecordGroup`` sends it.
+    # This is a class-level default, and is not serialized. The subclass ``EncodedTopicRecordGroup`` makes it a field.
     encoding = Encoding.BYTES
 
 
@@ -267,7 +270,7 @@ class TracedTopicRecordGroup(TopicRecordGroup):
 
 
 class RankedTopicRecordGroup(TracedTopicRecordGroup):
-    """A record group whose priority may not be NORMAL.
+    """A batch of published messages with an explicit priority.
 
     All record groups of a frame have the same priority. Earlier versions ignore the priority.
     """
@@ -339,7 +342,8 @@ _details_decoder = LateDecoder(_DetailedFailure)
 _elements_decoder = LateDecoder(list[msgspec.Raw])
 _AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
 
-# Whether each kind of record has correlations. This is a tuple indexed by kind, because every frame needs the lookup.
+# This says for each kind of record whether it must have the field ``correlations``. It is a tuple indexed by kind for
+# speed, because every frame needs the lookup.
 _HAS_CORRELATIONS: Final = tuple(
     Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
     for kind in range(max(Kind) + 1)
@@ -574,7 +578,7 @@ MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as 
 
 
 class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """Asks for the outcome of a record of this session, once it has been handled or lost."""
+    """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
     number: _Number
     # The question covers this many records, starting at ``number``. Earlier versions ignore the count.
@@ -642,7 +646,8 @@ class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
 
     ticket: _Number
-    # Older nodes ignore the following fields, and those after ``refusals`` in ``PolicyReport`` and ``RefusalsLeft``.
+    # Older nodes ignore the following fields. They also ignore the fields after ``refusals`` in ``PolicyReport`` and
+    # ``RefusalsLeft``.
     wants_history: bool = False
     # If this is not 0, the answer should include the policy with this number.
     wanted: _Number = 0
@@ -667,7 +672,10 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
-    """Passes a departing node's counts of actions denied by policy ``number`` to another node, which keeps them."""
+    """Hands a departing node's refusal counts to another node, so that they are not lost.
+
+    The counts say how often the policy with this ``number`` has denied each action.
+    """
 
     number: _Number
     refusals: _OwnRefusals
@@ -703,9 +711,10 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
 
 class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Signed checkpoints (``zmesh/security/auditing/verify.py``).
+    """Answers ``AskCountersignature`` or ``AskCheckpoints`` with signed checkpoints of an audit log.
 
-    The list is empty if the sender keeps no audit log, or has signed recently.
+    ``proofs`` is empty if the answering node keeps no audit log, or declines to sign again so soon. The format is in
+    ``zmesh/security/auditing/verify.py``.
     """
 
     ticket: _Number
@@ -768,7 +777,7 @@ class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Takes the receiver out of service, with ``timeout_ms`` to finish its work, or back into service.
+    """Asks the receiver to drain within ``timeout_ms``, or to return to service if ``is_on`` is false.
 
     It is sent only to nodes that announce ``supports_activity``.
     """
@@ -779,7 +788,10 @@ class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
 
 
 class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
-    """Answers ``AskDrain`` when the node is drained or time is up. ``left`` has the fields of ``Unfinished``."""
+    """Answers ``AskDrain`` when the node has drained, or the timeout has passed.
+
+    ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
+    """
 
     ticket: _Number
     left: Annotated[dict[_ShortText, _Number], Meta(max_length=16)]
@@ -911,7 +923,10 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
-    """Asks a node for the state of its replicas. With ``recover``, it first recovers the store from that replica."""
+    """Asks a node for the state of its Raft replicas.
+
+    If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
+    """
 
     ticket: _Number
     recover: ReplicaState | None = None
@@ -1068,7 +1083,8 @@ class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     to_agent: _AgentId
     priority: _Priority
     number: _SequenceNumber
-    # This is the number of the sequence's previous message that the sender still stores, or 0. It reveals gaps.
+    # This is the number of the closest earlier message that the sender still stores, or 0. If the receiver lacks that
+    # message, it reports a gap.
     after: _Number
     from_agent: _AgentId
     message_type: _MessageType
@@ -1093,7 +1109,7 @@ MAX_TARGET_CHARS: Final = 4096  # A target is the string that names a capability
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Options that apply to the messages of a batch from index ``at`` up to the next options."""
+    """Options for a range of a batch's messages. The range starts at index ``at``, and ends where the next starts."""
 
     at: _Number
     # This identifies the process that numbered the messages, or 0 if unknown.
@@ -1112,9 +1128,10 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
 
 
 class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Consecutive messages that differ only in their senders and payloads. For nodes with ``supports_durable_spans``.
+    """Consecutive durable messages that differ only in their senders and payloads.
 
-    The fields are those of ``DurableRecord`` for the first message. The numbers and ids of the others count upwards.
+    The fields describe the first message, as in ``DurableRecord``. Each following message has the next number and the
+    next id. Spans are sent only to nodes that announce ``supports_durable_spans``.
     """
 
     to_agent: _AgentId
@@ -1195,8 +1212,8 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
     # This lists the messages that the sender remembers, as (producer id, last message number) for each of its
-    # processes. The receiver must keep all other messages: the sender has not reassigned them, but has forgotten them
-    # because its disk was rolled back.
+    # processes. A sender forgets messages if its disk is rolled back. Forgotten messages were not reassigned, so the
+    # receiver must keep them even though they are not in ``left``.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1281,9 +1298,11 @@ def decode_durable_ack(data: bytes) -> DurableBatchAck:
         raise ProtocolViolation("malformed_post", str(error)) from None
 
 
-# Retained messages. They are sent among the ``repairs`` of a frame (docs/spec/05-broadcast.md).
+# The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
+# retransmitted topic frames (docs/spec/05-broadcast.md).
 
-RETAINED: Final = b"r"  # An encoded ``RetainedPage`` starts with this byte, and a group's topic frame with ``g``.
+# An encoded ``RetainedPage`` starts with this byte, which distinguishes it from a group's topic frame (``g``).
+RETAINED: Final = b"r"
 
 
 class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
@@ -1298,9 +1317,10 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):
-    """All retained messages with numbers from ``first`` to below ``until``.
+    """All retained messages with ``first <= number < until``.
 
-    ``last`` is the count that the REPLAY asked for, or 0 in the answer to a REPLAY_MORE.
+    In the answer to a REPLAY request, ``last`` is how many of the latest messages the subscriber asked for. In the
+    following pages (REPLAY_MORE), it is 0.
     """
 
     version: int

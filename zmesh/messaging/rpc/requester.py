@@ -143,7 +143,10 @@ class Requester:
         on_progress: OnProgress | None,
         chosen: Destination | None = None,
     ) -> AgentMessage:
-        """Send a request, and return its reply. If the router has ``chosen`` the agent, report the outcome to it."""
+        """Send a request to an agent, and return its reply.
+
+        Pass ``chosen`` if the router selected the agent. The outcome is then reported to the router.
+        """
         followed = request = has_failed = None
         if on_progress is not None or settings.idle_s < inf:
             followed = FollowedRequest(self.requests.clock() + timeout_s, settings.idle_s, on_progress, None, timeout_s)
@@ -256,7 +259,7 @@ class Requester:
     async def ask_any(
         self, to: Capability, data: bytes, settings: RequestSettings, timeout_s: float, on_progress: OnProgress | None
     ) -> AgentMessage:
-        """Send a request to any agent with a capability. If that agent closes before starting on it, try another."""
+        """Send a request to any agent with a capability. Try another if the agent closes before its handler starts."""
         if not self.routes:
             # Closing the requesting agent clears its routes, so an agent with cached routes is known to be open.
             self._check_open()

@@ -97,7 +97,8 @@ class _HistoryCursor:
         # The epoch identifies the node's process. It is 0 until the node's first report.
         self.epoch = 0
         self.revision = 0
-        # This has the latest minute of each time series. The statistics of earlier minutes can no longer change.
+        # This is the last record received for each time series. A node may report its current minute again with higher
+        # counts, so the record is kept to avoid counting twice. Earlier minutes can no longer change.
         self.latest: dict[SeriesKey, MinuteRecord] = {}
 
 
@@ -161,7 +162,7 @@ class HistoryCollector:
                 self._follow_all()
 
     def _follow_all(self) -> None:
-        """Start polling all nodes. A node that serves no function still counts the calls that are queued on it."""
+        """Start polling all nodes. Even a node that serves no function has statistics: its queued calls."""
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():

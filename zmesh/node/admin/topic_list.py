@@ -26,8 +26,8 @@ MAX_ENTRIES: Final = 2000
 # A report is sent in parts of this many entries, which fit into one control message even with the longest names.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# An agent in a queue group counts as slow when this many messages wait for it. The topic's flow control cannot tell,
-# because it does not cover queue groups.
+# An agent in a queue group counts as slow when this many messages wait for it. Other slow subscribers are detected by
+# the topic's flow control, which does not cover queue groups.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber

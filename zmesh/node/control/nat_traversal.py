@@ -47,9 +47,11 @@ QUESTION_S: Final = 10.0
 UNCONNECTED_S: Final = 2.0
 # While there is no route to the peer, the request is retried at this interval.
 NO_ROUTE_S: Final = 0.1
-# In a large mesh, all members check a new relay. Their checks are spread out by this much jitter per member.
+# In a large mesh, every member checks that a new relay can dial it. To spread the load, each check is delayed by a
+# random time of up to ``SPREAD_S`` times the number of members.
 SPREAD_S: Final = 0.02
-# For this long after the machine's addresses change, a node that detects a NAT chooses a relay without further tests.
+# For this long after the machine's addresses change, a node behind a NAT chooses a relay immediately. It does not first
+# test whether peers can dial it.
 MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
 # At most this many reports of broken paths are in flight. Further reports are dropped, and their sender retries.
@@ -117,9 +119,9 @@ class NatTraversal:
         self._watched: dict[str, tuple[float, int, Contact]] = {}
         # These peers did not contact this node by their deadline in ``_watched``, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
-        # A node that joins from behind a NAT, and announces no other address, asks ``_preferred_relay`` to relay
-        # without first testing whether peers can dial it. After a change of networks, that test is also skipped until
-        # ``_moved_until``.
+        # Normally, a node tests whether peers can dial it before it uses a relay. A node behind a NAT skips the test in
+        # two cases. When it joins, it asks the peer that answered its handshake (``_preferred_relay``) to relay. After
+        # it has changed networks, it takes a relay immediately, until the time ``_moved_until``.
         self._preferred_relay = ""
         self._moved_until = 0.0
         # Other members use these relays. A check that they can dial this node is already done or scheduled.
@@ -170,8 +172,8 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # Another machine uses this relay, which shows that this machine's firewall lets it through. If this
-                # node is a client, whose own ports are often blocked, it uses that relay too.
+                # The relay runs on this machine, and a node on another machine that uses it shows that its port is
+                # open. A client's own ports are often firewalled, so a client then uses the same relay.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
@@ -213,7 +215,7 @@ class NatTraversal:
             )
 
     def send_report(self, to: Contact, report: PathReport) -> None:
-        """Send a report to its target, or to the intermediary that forwards it."""
+        """Send a report of a broken path to the unreachable node, or to a third node that will forward it."""
         if sum(1 for each in self._questions if each.report is not None) < MAX_REPORTS:
             self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 

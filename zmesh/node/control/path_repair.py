@@ -50,9 +50,10 @@ class _Complaint(Struct, frozen=True):
 class PathRepair:
     """Makes sure that this node has a path to the members that it needs, and implements ``Connectivity``.
 
-    ``NatTraversal`` gets a node its relays, but only notices the peers that this node can dial. This class covers the
-    pairs of nodes in which neither can dial the other. It has three roles: as the caller it sends ``PathReport``, as
-    the intermediary it forwards them, and as the target it passes them to ``NatTraversal``.
+    ``NatTraversal`` finds relays for this node, but detects only failures with peers that this node can dial. This
+    class handles pairs of nodes in which neither can dial the other. The *caller*, which failed to connect, sends a
+    ``PathReport`` to an *intermediary*. The intermediary forwards the report to the *target*, which then chooses a
+    relay. This class implements all three roles.
     """
 
     def __init__(
@@ -73,7 +74,8 @@ class PathRepair:
         self._timeout_scale = context.settings.timeout_scale
         self._search = PathSearch(self, self._timeout_scale)
         self._complaints: dict[str, _Complaint] = {}
-        # While a member is unreachable, this has the (node id, incarnation) of each relay, to detect new relays.
+        # These are the relays seen at the last check, as (node id, incarnation), so that a new relay can be detected.
+        # They are tracked only while a member is unreachable.
         self._known_relays: set[tuple[str, int]] | None = None
 
     # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
@@ -251,7 +253,10 @@ class PathRepair:
             self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason)
 
     def _try_new_relays(self) -> None:
-        """Retry unreachable members as soon as a new relay appears, since ``NO_PATH`` tells the user to start one."""
+        """Retry unreachable members as soon as a new relay appears.
+
+        The ``NO_PATH`` incident advises the user to start a relay, and doing so should help immediately.
+        """
         if not self._search.unreachable():
             self._known_relays = None
             return

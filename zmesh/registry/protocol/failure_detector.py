@@ -33,11 +33,13 @@ from zmesh.registry.protocol.view_change import Proposals
 WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate counts as 0 until this many heartbeats have been counted.
 MIN_WINDOW: Final = 10
-RECENT: Final = 8  # If two of this many latest heartbeats were lost, the detector waits longer.
+# If at least two of a neighbour's last ``RECENT`` heartbeats were lost, the detector waits twice as long before it
+# proposes that neighbour's removal.
+RECENT: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This sequence number means that no heartbeat has been counted. Polls have the number -1, so with -2 here, a poll would
-# be mistaken for the next heartbeat in sequence.
+# This placeholder is a neighbour's sequence number before its first heartbeat. It cannot be -2: a poll (a heartbeat
+# that asks for an answer) has the number -1, and would look like the next heartbeat in sequence.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -83,11 +85,14 @@ class Neighbour:
         self.timings = timings
         # If true, the neighbour sends this node all its numbered heartbeats, so a skipped number is a loss.
         self.counts_losses = True
-        # Silence counts as a sign of failure until a message arrives at or after this time.
+        # This node expects regular messages from the neighbour until this time, and suspects the neighbour if it falls
+        # silent. The monitoring does not simply expire: it ends with the first message that arrives at or after this
+        # time. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
         self.monitored_until = FOREVER
         # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
         self.poll_at = now
-        # If more data arrives before this time, the traffic counts as frequent, and the neighbour is then monitored.
+        # This deadline is renewed whenever data arrives from the neighbour. If more data arrives before the deadline,
+        # the link is in frequent use, and this node starts monitoring the neighbour.
         self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
         # These membership leaders have asked whether the neighbour is alive, and are told when it responds.
@@ -106,8 +111,8 @@ class Neighbour:
         # This is when to probe the neighbour's port again.
         self.ask_at = FOREVER
         self.is_lossy = False
-        # This digest summarizes the CA's rulings, such as revocations. While the neighbour's heartbeats carry the same
-        # digest, the two nodes have no rulings to exchange. The value -1 matches no digest.
+        # This is a digest of the CA's rulings, such as revocations. As long as the neighbour's heartbeats carry this
+        # digest, the two nodes have no rulings to exchange. The initial value, -1, matches no digest.
         self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
@@ -136,8 +141,8 @@ class Neighbour:
     def seems_gone(self) -> bool:
         """Whether the neighbour shows a sign of failure that cannot be explained by a busy process.
 
-        A busy process does not close its connections. So a hang-up counts even if the neighbour's port is still open: a
-        port forwarder or another process may be listening there.
+        A busy process does not close its connections. So a connection closed by the neighbour is such a sign, even if
+        its port is still open: a port forwarder or another process may be listening there.
         """
         has_hung_up = self.is_disconnected and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
@@ -219,12 +224,12 @@ class FailureDetector:
     is withdrawn if the neighbour is heard again.
 
     A process sends no heartbeats while user code holds the GIL. A node that serves functions therefore announces a
-    *busy limit*. If its port accepts connections, the node remains a mere suspect for that long, and observers refute
-    accusations against it.
+    *busy limit*: how long it may stay silent. Within that limit, a node whose port accepts connections is suspected but
+    not accused, and its observers refute accusations from other nodes.
 
-    When a neighbour's heartbeats are overdue, this node polls the neighbours that send none, since they may have failed
-    too. When this node suspects a neighbour, it alerts the other observers, so that all of them notice a failure at
-    nearly the same time.
+    When one neighbour's heartbeats are overdue, others may have failed too. This node therefore polls the neighbours
+    that do not send it regular heartbeats. When this node suspects a neighbour, it alerts the other observers, so that
+    all of them notice a failure at nearly the same time.
     """
 
     def __init__(self, state: MembershipState, proposals: Proposals) -> None:
@@ -366,8 +371,9 @@ class FailureDetector:
     def heard_on_data_plane(self, node_id: str) -> None:
         """Count data-plane traffic from the neighbour as a sign of life.
 
-        The data may have waited in a buffer while its sender died. So after a connection has closed, data counts only
-        once a port probe has finished without being refused, and the polling continues even then.
+        The data may have waited in a buffer while its sender died. So if a connection to the neighbour has closed, data
+        is ignored until the neighbour's port has been probed, and has not refused the probe. Even then, this node keeps
+        polling the neighbour.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -397,7 +403,8 @@ class FailureDetector:
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
         """Poll and probe a neighbour immediately, because a connection with it has closed."""
         neighbour = self._neighbours.get(node_id)
-        # If the neighbour is neither kept connected nor monitored, its connection was closed only for being idle.
+        # Ignore the event if this node neither monitors the neighbour nor keeps a permanent connection to it. Such
+        # connections are routinely closed when idle.
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
             self._ask_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
@@ -457,8 +464,9 @@ class FailureDetector:
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
-                # Repeat the probe only if this node expects fast heartbeats or has lost its connection. A stopped
-                # process accepts no connections, so probes from all observers would fill its listen backlog.
+                # Schedule another probe, but only if this node expects fast heartbeats from the neighbour, or has lost
+                # its connection. A stopped process never calls ``accept``, so repeated probes from all its observers
+                # would fill its listen backlog.
                 if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
                     neighbour.ask_at = self.state.now + self.timings.suspect_after_s
 
@@ -498,7 +506,10 @@ class FailureDetector:
         state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
 
     def _check_others(self, overdue: Neighbour) -> None:
-        """Poll the neighbours that may have failed along with ``overdue``, since their observers may be down too."""
+        """Poll the neighbours that may have failed together with ``overdue``.
+
+        The nodes that normally monitor those neighbours may be down too, so nobody else would notice.
+        """
         machine = machine_key(overdue.alive)
         is_remote = machine != machine_key(self.state.own)
         for neighbour in self:
@@ -509,7 +520,7 @@ class FailureDetector:
                 neighbour.ask_at = self.state.now + neighbour.poll_after_s
 
     def shorten_timeout(self, node_id: str) -> None:
-        """Shorten a silent neighbour's timeout, because a membership leader's question shows that others suspect it."""
+        """Accuse a silent neighbour sooner. A membership leader has asked about it, so other nodes suspect it too."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
@@ -589,7 +600,8 @@ class FailureDetector:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
             return max(neighbour.heard_at + frozen_after_s * factor, self._busy_until(neighbour))
         if neighbour.has_gaps:
-            # The heartbeats are probably being lost in transit. If that continues, the neighbour is accused as lossy.
+            # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
+            # Persistent losses are handled by ``check_losses``.
             factor *= 2.0
         return neighbour.heard_at + neighbour.timings.accuse_after_s * factor
 
@@ -622,9 +634,10 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Ask other nodes to poll a suspect: the clients that this node monitors, and all connected non-clients.
+        """Ask other nodes to poll a suspect.
 
-        The non-clients are skipped if another node has recently sent the same alert.
+        The alert goes to the clients that this node monitors. It also goes to all connected non-clients, unless another
+        node has recently sent the same alert.
         """
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
@@ -673,7 +686,7 @@ class FailureDetector:
         neighbour.reset_loss_count()
 
     def check_losses(self) -> None:
-        """Accuse the neighbours that lose too many heartbeats, and withdraw that when they recover."""
+        """Accuse the neighbours that lose too many heartbeats, and withdraw the accusation when they recover."""
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * len(lossy) > len(self._neighbours):
             # Most neighbours lose heartbeats, so the cause is this node's own network.

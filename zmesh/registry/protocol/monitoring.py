@@ -1,10 +1,10 @@
 """Which neighbours exchange heartbeats, and how often, so that a node's idle cost does not grow with the mesh.
 
-Every neighbour may accuse a node, but few need its heartbeats. A killed process is noticed by its closed connections.
-A dead machine is noticed by the two machines beside it on a ring, and a frozen process by the two processes beside it
-on a ring within its machine. These observers then alert the others (``FailureDetector``). The two nodes of a pair
-compute the same ``Watch`` from the membership view and the membership records. If they disagree for a while, the node
-that expects heartbeats asks for them.
+Any neighbour may propose a failed node's removal, but only a few neighbours need its heartbeats. A killed process is
+detected because its connections close. For other failures, the machines form a ring, and so do the processes within
+each machine. A dead machine or a frozen process is detected by its two neighbours on the ring, which then alert the
+other nodes (``FailureDetector``). Both nodes of a pair compute the same ``Watch`` from the membership view and the
+membership records. If they disagree for a while, the node that expects heartbeats asks for them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class Watch(enum.Enum):
     CONNECTED = enum.auto()
     # The nodes are not connected, unless they have other traffic.
     NONE = enum.auto()
-    # The neighbour's membership record is needed to choose. Until it arrives, the neighbour is polled when silent.
+    # The choice depends on the neighbour's membership record, which has not arrived yet. Until then, this node asks the
+    # neighbour for a heartbeat whenever it is silent.
     UNDECIDED = enum.auto()
 
 

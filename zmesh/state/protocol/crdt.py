@@ -5,10 +5,10 @@ A ``Shard`` is a node's copy of some of the keys. It has
 * **items**: the results of writes. Each is stored under its **dot**, the replica that wrote it and a counter;
 * one **context** for all keys: every dot that this copy has ever seen.
 
-A write removes the items that it replaces, and adds one under a new dot. If the context covers a dot that has no item,
-the item was removed, so removals need no tombstones. Two copies join by taking over the items that they have not seen,
-and dropping those that the other has seen and no longer has. The functions at the end of this file read the items of a
-key as a counter, a set or a register. docs/design/10-shared-state.md has the whole design.
+A write removes the items that it replaces, and adds one item under a new dot. A dot that is in the context but has no
+item was removed, so removals need no tombstones. To merge (*join*) another copy, a shard adds the items that it has not
+seen yet. It also drops the items that the other copy has seen but no longer has. The functions at the end of this file
+read the items of a key as a counter, a set or a register. docs/design/10-shared-state.md has the whole design.
 
 In this file, a *replica* is a writer of the CRDT, as in the papers. A node normally writes under one **replica id**:
 its name and the id of its file.
@@ -86,8 +86,9 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     stamp: Count
     # The expiry time is in milliseconds since the epoch. With 0, the item never expires.
     expires_ms: Count
-    # For a versioned value, this is 1 + the highest version that it replaces. A counter item is a running total of one
-    # replica's increments, and this is the ``dot.counter`` of the first write in that total.
+    # The meaning depends on the kind. For a versioned value, this is 1 + the highest version that the value replaces.
+    # For a counter, the item sums up several writes of one replica, and this is the ``dot.counter`` of the first of
+    # those writes.
     version: Count
     # For a versioned value, this is the vector clock of the writes that its writer had seen.
     clock: tuple[Dot, ...]
@@ -105,7 +106,8 @@ class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
 
     key: Key
     added: tuple[CrdtItem, ...]
-    # These are the write ids (dots) of the removed items, and of the removals themselves, which are writes too.
+    # These are the write ids (dots) of the removed items. Each removal has a write id of its own, which is listed here
+    # too.
     removed: tuple[Dot, ...]
 
 
@@ -182,7 +184,8 @@ class Shard:
         self.committed_context = CausalContext()  # This object is replaced, never modified.
         self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
-        # For each key, these objects collect the changed set elements or map fields for a reader (see ``follow``).
+        # Each reader that follows a set or map has a tracker here, listed under the key. The tracker collects the
+        # elements or fields that have changed since the reader last looked (see ``follow``).
         self.followers: dict[str, list[PartChanges]] = {}
         # Counter increments accumulate in ``_sums`` until the next read or commit. ``_sums_before`` has this replica's
         # earlier contribution to each of those counters, for the overflow check.
@@ -225,7 +228,10 @@ class Shard:
         return {item.dot: item for item in key_items.alike(kind, name)} if key_items is not None else NO_ITEMS
 
     def follow(self, key: str, kind: ItemKind) -> PartChanges:
-        """Track changed elements of a set, or fields of a map, until ``unfollow``. At first all count as changed."""
+        """Start tracking which elements of a set, or fields of a map, change. Call ``unfollow`` to stop.
+
+        The returned tracker initially reports that everything has changed.
+        """
         changes = PartChanges(kind)
         self.followers.setdefault(key, []).append(changes)
         return changes
@@ -267,7 +273,7 @@ class Shard:
         return True
 
     def put(self, key: str, kind: ItemKind, name: bytes, value: bytes, stamp: int = 0, expires_ms: int = 0) -> CrdtItem:
-        """Write an item that replaces all local ones of its kind and name."""
+        """Write an item, replacing all items of the key that have the same kind and name."""
         key_items = self._items_of(key)
         alike = key_items.alike(kind, name)
         if len(alike) == 1 and self.may_amend(alike[0].dot):
@@ -352,7 +358,7 @@ class Shard:
     # -- writes of other replicas --------------------------------------------------------------------------------------
 
     def join(self, delta: Delta) -> Delta:
-        """Join changes from another replica. Returns those that were new."""
+        """Merge changes from another replica, and return the changes that this shard had not seen yet."""
         changes = []
         for change in delta:
             key = change.key
@@ -534,7 +540,7 @@ class Shard:
         key_items = self._items_of(key)
         own = self._own_sums(key)
         del self._sums_before[key]
-        # ``count`` has checked for overflow, but a remote deletion may have changed ``own`` since then. So clamp.
+        # Clamp the sum. ``count`` has checked for overflow, but a remote deletion may have changed ``own`` since then.
         value = max(-MAX_SUM, min(amount + _sum_of(own), MAX_SUM))
         if len(own) == 1 and self.may_amend(own[0].dot):
             self._put(key, key_items, replace(own[0], value=value))
@@ -564,7 +570,7 @@ class KeyItems:
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
-        """Add an item. It replaces one with the same dot, which has the same kind and name."""
+        """Add an item, replacing any item with the same write id (dot). The two must have the same kind and name."""
         self.items[item.dot] = item
         if self._index is not None:
             by_name = self._index.setdefault(item.kind, {})
@@ -803,7 +809,7 @@ class CausalContext:
         return self if is_short else CausalContext(self.vector)
 
     def _set_cloud(self, replica_id: str, spans: list[Span]) -> None:
-        """Set a replica's out-of-order counter ranges, and merge those without a gap into the version vector."""
+        """Set a replica's out-of-order counter ranges. Ranges that continue the version vector are merged into it."""
         last = self.vector.get(replica_id, 0)
         done = 0
         while done < len(spans) and spans[done][0] <= last + 1:
@@ -893,8 +899,9 @@ def total_of(buckets: Iterable[int]) -> int:
 class BucketHashes:
     """A hash tree with two levels: a hash for each bucket of keys, and their total.
 
-    A bucket's hash is the sum of its items' hashes modulo 2**64, not a hash of hashes: each change costs one addition,
-    in any order. Hashes are computed only on request, so items that come and go in between are never hashed.
+    A bucket's hash is the sum of its items' hashes modulo 2**64. So each change costs one addition, and the order of
+    changes does not matter. Hashing is deferred until a hash is requested, so an item that is added and removed between
+    two requests is never hashed.
     """
 
     def __init__(self) -> None:
@@ -971,7 +978,7 @@ def is_enabled(items: Items, now_ms: int) -> bool:
 
 
 def latest(items: Items, now_ms: int) -> CrdtItem | None:
-    """The value of a register: of concurrent writes, the one with the highest stamp."""
+    """Return the value of a register, or None. Among concurrent writes, the highest timestamp wins."""
     written = concurrent(items, now_ms, ItemKind.REGISTER)
     return written[-1] if written else None
 
@@ -1051,8 +1058,9 @@ def put_versioned(
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The new version must exceed that of the value which the writer read. That value may be gone, but any value that
-    # replaced it has a higher version. So if ``seen`` is given, include the kept values in the maximum.
+    # The new version number must be higher than that of the value which the writer has read. A concurrent write may
+    # have replaced that value since, but the replacement has an even higher version. So if ``seen`` is given, take the
+    # maximum over all present values, including those in ``kept``.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)

@@ -5,7 +5,8 @@ epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`
 shards. ``QuorumTally`` counts the answers of a shard's replicas.
 
 An epoch names one node of each machine (``one_per_machine``), so a majority of replicas is a majority of machines.
-``Placement`` itself knows no machines, and must not change: all versions derive the same replicas from an epoch.
+``Placement`` itself ignores machines. Its algorithm must never change, because all zmesh versions must derive the same
+replicas from an epoch.
 """
 
 from __future__ import annotations
@@ -74,9 +75,9 @@ class EpochPlanner:
     ) -> Epoch | None:
         """Return the next epoch if the placement must change now, or else None.
 
-        ``up`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
-        last epoch in which it had all its shards. Nodes in ``excluded_nodes`` may no longer hold shards: they are
-        replaced at once, since waiting does not bring them back.
+        ``up`` lists the nodes that are up, and ``leaving`` the nodes that are about to stop. ``ready`` maps each node
+        to the last epoch for which it has received all its shards. The policy no longer lets ``excluded_nodes`` store
+        shards, so they are replaced without the usual wait.
         """
         candidates = {candidate.node: candidate for candidate in up}
         self._up_since = {node: self._up_since.get(node, now) for node in candidates}
@@ -213,7 +214,8 @@ class Placement:
     def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
         """Place one shard, and return whether its replicas have changed.
 
-        If the shard still has all its replicas, only they and the new nodes compete. Otherwise all nodes do.
+        If none of the shard's replicas is missing, only a new node can displace one. So it is enough to rank the
+        present replicas and the new nodes. Otherwise, all nodes are ranked.
         """
         before = self._replicas[shard]
         is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
@@ -269,10 +271,11 @@ def lose_majority(groups: Iterable[tuple[str, ...]], up: Container[str], leaving
 
 
 class QuorumTally:
-    """Counts the replicas that have answered an operation. R + W > N, so every read asks a replica with the last write.
+    """Counts the replicas that have answered a read or write, until they form a majority.
 
-    ``groups`` are the present replicas and, while the shard moves, the previous ones: both need a majority. Gifford,
-    "Weighted voting for replicated data", 1979.
+    Any two majorities overlap, so every read reaches a replica that has the last write. ``groups`` has the shard's
+    present replicas and, while the shard moves, its previous replicas. Each group needs a majority. Gifford, "Weighted
+    voting for replicated data", 1979.
     """
 
     def __init__(self, groups: Sequence[tuple[str, ...]]) -> None:
@@ -304,13 +307,13 @@ Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]
 class MoveProgress:
     """Detects when a node has received all the shards that a new epoch assigns to it.
 
-    A new replica must not count for quorums before two conditions are met: it has everything that a quorum of the old
-    replicas had acknowledged, *and* no old replica acknowledges anything more to nodes that do not know the new epoch.
-    So it synchronises with enough old replicas that every quorum of theirs includes one of them. Only old replicas that
-    know the new epoch count: they refuse requests under the old one.
+    A new replica must not count towards quorums until it has every write that a majority of the old replicas has
+    acknowledged. So it copies the data of enough old replicas to overlap every such majority. A copy counts only if the
+    old replica already knows the new epoch. Such a replica refuses requests under the old epoch, so it cannot
+    acknowledge more of those writes after the copy.
 
-    A node that also held the shard before must synchronise too if the shard has fewer replicas now. The next move
-    relies on each of one or two replicas having every acknowledged write.
+    A node that already stored the shard must also copy data if the number of replicas has shrunk. With only one or two
+    replicas, the next move copies from just one of them, so each must have every acknowledged write.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:

@@ -40,7 +40,7 @@ from zmesh.state.strong.voters import VOTERS_PREFIX
 # This is the key prefix of singletons, periodic work and keyed agents.
 WORK: Final = "~work/"
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
-# Keyed agents store their placement table under "~work/NAME/node" and "~work/NAME/slot". The empty string matches a
+# These are the parts after "~work/NAME/" in the keys that record where keyed agents run. The empty string matches a
 # read of the whole prefix "~work/NAME/".
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
@@ -60,8 +60,9 @@ PLACING: Final = (Act.WRITE, ANYTHING)
 class StrongAccessCheck:
     """Applies the mesh's policy to the Raft store. Used on the event loop's thread.
 
-    A request is translated into its *needs*, pairs of an act and a target, and the policy must grant all of them. Keys
-    that begin with "~" belong to locks, jobs and zmesh itself, and need the rights for those.
+    Each request is translated into the permissions that it *needs*, as (action, target) pairs. The policy must grant
+    all of them. Keys that begin with "~" are internal. They need the permission for the feature that they belong to,
+    such as a lock or a job.
     """
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
@@ -105,9 +106,9 @@ class StrongAccessCheck:
         return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
-        """Remove from a renewal request the leases of locks and jobs that the policy no longer lets the node hold.
+        """Filter a lease renewal: drop the leases of locks and jobs that the policy no longer lets the node hold.
 
-        These leases are left to expire. Revoking them would free a lock while its holder still believes that it has it.
+        The dropped leases expire on their own. Revoking them instead would free a lock that its holder is still using.
         """
         if self._access.policy is None:
             return message
@@ -127,9 +128,9 @@ class StrongAccessCheck:
         A node that may serve a name (``OFFER``) does not also need the right to call it (``ASK``). This lets a host of
         keyed agents read their placement table.
 
-        A node that may replicate state does not also need the right to move shards (``PLACING``). Checking that right
-        would make a dry-run policy report false violations: under an enforced policy, a node without the right never
-        attempts such a write.
+        A node that may replicate state does not also need the right to move shards (``PLACING``). This matters for a
+        dry-run policy, which would otherwise report such a node's moves as violations. Those reports would be false:
+        once the policy is enforced, a node without the right no longer tries to move shards.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -253,8 +254,9 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
 def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     """Yield the permission that is needed for a job's key.
 
-    Whoever may call a function may read its jobs, and spawn, answer, cancel and retry them. Everything else needs the
-    permission to serve it. ``value`` is the value of a put without a lease, and otherwise None.
+    A node that may call a function may also read, spawn, answer, cancel and retry its jobs. All other access needs the
+    permission to serve the function. For a put without a lease, ``value`` is the value being written. For any other
+    operation, it is None.
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
     if not name:

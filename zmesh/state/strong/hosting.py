@@ -39,10 +39,10 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 
 logger = logging.getLogger("zmesh.strong")
 
-# A node waits this long before it takes an unhosted replica, if a better-ranked node could take it instead.
+# If no node runs a replica, the best-suited node starts it immediately. Other nodes wait this long before they try.
 PRECEDENCE_S: Final = 1.0
-# Before a handover, the better-ranked node is pinged. ``ASK_AGAIN`` is the backoff if it does not respond, and
-# ``OFFER_AGAIN`` is the backoff if it responds but then does not take the released replica.
+# A node hands a replica over when a better-suited node is up, but pings that node first. ``ASK_AGAIN`` is the backoff
+# if the ping gets no answer. ``OFFER_AGAIN`` is the backoff if the node answers, but then does not take the replica.
 ASK_AGAIN: Final = Backoff(4.0, 60.0)
 OFFER_AGAIN: Final = Backoff(4.0, 3600.0)
 # After this long without a leader, a node starts every replica in its home directory, not only the known voters. The
@@ -88,13 +88,13 @@ class HostedReplica:
 class ReplicaHost:
     """Keeps the machine's replica running in one of its processes. Used on the event loop's thread.
 
-    A replica's files are opened only under its lock, which ends with the process. So at most one process runs a
-    replica, and Raft sees a change of host as an ordinary restart: the replica continues from what is on its disk, and
-    late messages from its previous host look like messages that the network has delayed.
+    A process must hold a replica's file lock to open its files, and the lock is released when the process exits. So at
+    most one process runs a replica, and Raft sees a change of host as an ordinary restart. The replica continues from
+    its files, and late messages from its previous host look like messages that the network has delayed.
 
-    A node takes a replica that is needed and that no node runs, and releases one when a better host is up
-    (``ReplicaPlacement.rank``). Normally a machine has one replica. Home directories of older releases may have several
-    voters, which one node then runs together until the leader has removed all but one.
+    A node starts a required replica if no other node runs it, and releases the replica when a better host is up
+    (``ReplicaPlacement.rank``). Normally a machine has one replica. A home directory from an older release may have
+    several voting replicas. One node then runs them all, until the leader has removed all but one.
     """
 
     def __init__(
@@ -131,8 +131,9 @@ class ReplicaHost:
         self._tasks = Tasks(incidents)
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
-        # These fields cache ``_scan`` of the home directory: each node's storage, the nodes that have replica files,
-        # and the state of the mesh for which the scan is valid.
+        # ``_scan`` caches the contents of the home directory here. ``_home`` maps each node to its storage, and
+        # ``_stored`` lists the nodes that have replica files. ``_scanned_for`` is the state of the mesh at the last
+        # scan, which is repeated when that state changes.
         self._home: Mapping[str, ReplicaStorage] = {}
         self._stored: list[str] = []
         self._scanned_for: object = None
@@ -210,7 +211,8 @@ class ReplicaHost:
     def take_to_found(self, name: str) -> HostedReplica | None:
         """Lock the replica that is to create the Raft group. Returns None if this node must not create the group.
 
-        ``name`` is normally this node. It may be another node of this home directory that exited before creating it.
+        ``name`` is normally this node's name. It may also name another node of this home directory, which should have
+        created the group but exited first.
         """
         if name in self.hosted:
             return self.hosted[name]
@@ -419,7 +421,10 @@ class ReplicaHost:
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
-        """Whether a replica is in another Raft group than this node's first one, as after restoring a backup."""
+        """Whether a replica belongs to a different Raft group than the first replica that this node runs.
+
+        That can happen after a backup has been restored.
+        """
         groups = [each.lifecycle.group_id for each in self.hosted.values() if each.lifecycle.replica is not None]
         return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
 
@@ -552,8 +557,9 @@ class ReplicaHost:
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
         """Whether the local replica ``hosted`` accepts messages that ``node_id`` sends for the replica ``member``.
 
-        A machine that the policy no longer lets store state is still accepted while its replica is in the Raft group,
-        or while ``hosted`` knows no group yet. Otherwise, that machine could not hand its log over to a successor.
+        Normally, the policy must allow the sender to store state. But a machine that has lost that right must still be
+        able to hand its log over to a successor. So its messages are accepted while its replica is in the Raft group,
+        or while ``hosted`` does not know the group's members yet.
         """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):

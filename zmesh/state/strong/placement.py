@@ -51,7 +51,10 @@ class ReplicaPlacement:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """Return the Raft replicas that a node runs, plus the one named after the node if nobody runs that one."""
+        """Return the Raft replicas that a node runs.
+
+        The replica that is named after the node is included too, unless it runs elsewhere.
+        """
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -176,8 +179,9 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     """Whether to trust a node's claim to run a replica. That node gets the Raft log, and speaks for the replica."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # The claim may still be true: in the home directory that created the mesh, nodes with different machine names share
-    # replica files. Accept it, unless a policy is enforced or the node's machine is ephemeral.
+    # The machine names differ, but the claim may still be true. In the home directory that created the mesh, nodes with
+    # different machine names share replica files. So accept the claim, unless a policy is enforced or the node's
+    # machine is ephemeral.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 
