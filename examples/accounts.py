@@ -1,4 +1,4 @@
-"""An actor for each account, on as many machines as you like. Each account is on one of them at a time.
+"""One actor per account, spread over any number of machines. Each account lives on one machine at a time.
 
 zmesh-node --agent examples/accounts.py --workers 2    # on one machine or several
 python examples/accounts.py alice 5                    # prints the new balance, and which node has the account

@@ -48,7 +48,8 @@ async def write(name: str) -> None:
             async with network.coordinator.lock("resource", ttl_s=2.0) as lock:
                 print(f"{name} holds the lock, token {lock.fencing_token}")
                 while lock.is_held:
-                    # A process that is suspended here has already checked the lock, and will still write.
+                    # If the process is suspended here, its lock may expire. It still writes when it resumes, because it
+                    # has already checked ``is_held``.
                     await asyncio.sleep(0.5)
                     try:
                         await agent.request(GUARD, f"{lock.fencing_token} {name} was here".encode())

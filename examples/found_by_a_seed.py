@@ -45,7 +45,8 @@ class Written:
 async def lock_server(place: Place) -> None:
     """Grant the lock to one worker at a time, with an increasing token."""
     clock = asyncio.get_running_loop().time
-    token, free_at = 0, clock() + LEASE_S  # After a restart, an earlier lease may still be valid.
+    # Grant nothing during the first lease period, because a lease from before a restart may still be valid.
+    token, free_at = 0, clock() + LEASE_S
     async for worker, question in place:
         if clock() >= free_at:
             token, free_at = max(token + 1, int(clock() * 1000)), clock() + LEASE_S

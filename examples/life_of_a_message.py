@@ -1,6 +1,6 @@
-"""Follows messages: waits for each step of their receipts, fills a mailbox, and asks why a message was lost.
+"""Tracks messages through their receipts, overflows a mailbox, and asks the node why a message was lost.
 
-Run: ``python examples/life_of_a_message.py``. Two nodes in one process; the agent ``slow`` takes its time.
+Run: ``python examples/life_of_a_message.py``. Both nodes run in one process, and the receiver is deliberately slow.
 """
 
 from __future__ import annotations

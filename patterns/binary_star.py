@@ -1,7 +1,7 @@
 """Binary Star: two servers, one active, one that takes over (docs/patterns/binary-star.md).
 
-The passive server takes over when the active one is silent and a client asks. (P. Hintjens, The ZeroMQ Guide, chapter
-4, "High-Availability Pair".)
+The passive server takes over when it gets a client's request after the active server's heartbeats have stopped. (P.
+Hintjens, The ZeroMQ Guide, chapter 4, "High-Availability Pair".)
 
 Two servers cannot tell a dead peer from a network partition, so both may be active for a while. A server that becomes
 active therefore gets a fencing token, which is unique and higher than all earlier tokens. Shared resources must reject
@@ -40,7 +40,8 @@ from zmesh.patterns.machine.settings import Pulse, check_counts, endpoints_of, s
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 1.0
-TRIES: Final = 10  # Together, the attempts last longer than a failover.
+# By default, a client makes this many attempts, so that it keeps retrying for longer than a failover takes.
+TRIES: Final = 10
 
 # The names of a server's sockets.
 CLIENTS: Final = "clients"
@@ -213,7 +214,8 @@ class ServerStatus(NamedTuple):
     # The highest fencing token that the sender has seen.
     token: int
     number: int
-    # The last ``number`` that the sender has received from its peer, which lets the peer ignore stale statuses.
+    # This echoes the last ``number`` that the sender has received. The receiver compares it with its own number, to
+    # tell whether the sender has seen the receiver's current state.
     peer_number: int
 
 
@@ -275,10 +277,13 @@ STATES: Final = StateTable(
 
 
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
-    """One of the two servers. Tokens derive from the Unix time ``started_at_ms``, so they increase across restarts.
+    """The state machine of one server of the pair.
 
-    With ``holds_data``, the active server has data that its peer may lack, such as a Clone's map. After a suspension,
-    even of both servers, that server claims the active role again, unless the peer has taken over.
+    Fencing tokens derive from the Unix time ``started_at_ms``, so they increase across restarts.
+
+    Set ``holds_data`` if the active server has data that its peer may lack, such as the Clone pattern's map. If such a
+    server's process is suspended and then resumes, it reclaims the active role, unless the peer has taken over. This
+    also applies if both servers were suspended.
     """
 
     def __init__(
@@ -335,7 +340,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return [*self._send_status(now), *self._reconnect_if_due(now)]
 
     def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """Reconnect after a silence or a suspension, because a SUB socket does not notice a half-open connection."""
+        """Reconnect to the peer if its heartbeats have stopped, or if this process was suspended.
+
+        The connection may be half-open, which a SUB socket does not notice by itself.
+        """
         if not self._was_suspended and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
             return []
         self._was_suspended = False
@@ -399,8 +407,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both servers claim the active role, and the highest token's parity shows that the peer was active last. A
-            # claim is valid for only one status number, so a new number withdraws this server's claim.
+            # Both servers claim the active role, but the peer was active last, because it issued the highest token.
+            # (The primary's numbers are even, and the backup's are odd.) Withdraw this server's claim by changing its
+            # status number: a claim is valid only for the number that it names.
             self._claims = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)
@@ -420,7 +429,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             is_later = self.state is BinaryStarState.ACTIVE and peer.token > self.token
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
-            # An active server stays active. Any other waits until the peer has seen its current state.
+            # An active server stays active. An inactive server may take over only after the peer has echoed its current
+            # status number, because an older heartbeat may no longer show the peer's real state.
             return None
         if self._claims != self._is_claimed_by(peer):
             yields = self._claims
@@ -451,14 +461,18 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         )
 
     def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        """Detect that this server sent nothing for ``silence_s``, and step down: the peer may have taken over."""
+        """Check whether this process was suspended or blocked, so that it sent no heartbeat for ``silence_s``.
+
+        If so, an active server steps down, because the peer may have taken over.
+        """
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
         self.peer_heard_at = now
         self._was_suspended = True
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
-        # With a new status number, the peer's queued heartbeats count as stale, because they echo the old number.
+        # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
+        # They echo the old number, which marks them as stale.
         self._number = self._next_number(now)
         return self._send_status(now)
 

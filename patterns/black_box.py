@@ -1,7 +1,7 @@
 """Black Box: one subscriber that shards its messages across several workers (docs/patterns/black-box.md).
 
-The reader does nothing but read, as fast as messages arrive. Each worker gets topics of its own.
-(P. Hintjens, The ZeroMQ Guide, chapter 5, "High-Speed Subscribers".)
+The subscriber only forwards messages, so it can keep up with a fast publisher. All messages of a topic go to the same
+worker. (P. Hintjens, The ZeroMQ Guide, chapter 5, "High-Speed Subscribers".)
 """
 
 from __future__ import annotations

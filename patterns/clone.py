@@ -1,8 +1,8 @@
 """Clone: a map of keys and values that every client has a copy of (docs/patterns/clone.md).
 
-A client gets a snapshot, then follows the numbered updates. Its own changes go to the server, which applies and
-publishes them. Two servers can be a pair: one serves, and the other has a copy and takes over, as a Binary Star
-decides. (rfc.zeromq.org/spec/12, 12/CHP, P. Hintjens.)
+A client loads a snapshot, and then applies the server's numbered updates. The client sends its own changes to the
+server, which applies and publishes them. Two servers can form a failover pair: one is active, and the other keeps a
+replica. The Binary Star pattern decides which is active. (rfc.zeromq.org/spec/12, 12/CHP, P. Hintjens.)
 
 There are three backward-compatible extensions. A client subscribes to a private topic, on which a zmesh server confirms
 the subscription. A standby server also requests the keys' lifetimes. Finally, the server deduplicates changes by their
@@ -52,7 +52,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0
-MAX_KEYS: Final = 100_000  # A client needs at least a second to load this many keys.
+# This is a server's default limit on keys. A client needs at least a second to load a snapshot of this size.
+MAX_KEYS: Final = 100_000
 # A client that falls further behind than this loses updates, and loads a new snapshot.
 MAX_QUEUED_UPDATES: Final = 100_000
 
@@ -420,7 +421,8 @@ STATES: Final = StateTable(
 )
 
 
-# While large updates are arriving, the timeout of this client's own change is postponed, but at most this long.
+# The confirmation of a client's change may be queued behind large updates. While such updates are arriving, the client
+# postpones the change's timeout, for at most this long.
 MAX_CHANGE_DELAY_S: Final = 120.0
 
 
@@ -439,7 +441,9 @@ class _OpenChange:
 
 
 class CloneClientMachine(PatternMachine[bool]):
-    """Keeps a replica in ``values``. Delivers True when a call completes, or when ``changed`` becomes non-empty.
+    """The state machine of a Clone client, which keeps a replica of the server's map in ``values``.
+
+    The only item that it delivers is True, which wakes the user when a call completes or ``changed`` becomes non-empty.
 
     The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. ``identity``
     is 16 random bytes. With ``is_standby``, the client belongs to a pair's passive server, and also tracks lifetimes.
@@ -535,7 +539,8 @@ class CloneClientMachine(PatternMachine[bool]):
         self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
         self._waiting = dict.fromkeys(self._waiting, now + self._timeout_s)
         for change in self._changes.values():
-            # Limit the delay: other clients' updates may never stop, and the server may have dropped this change.
+            # Incoming traffic postpones a change's timeout only for a limited time. Otherwise, if the server has
+            # dropped the change, a steady stream of other clients' updates would keep the call waiting forever.
             if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
                 change.resend_at = now + self._pulse.heartbeat_s
                 change.give_up_at = now + self._timeout_s
@@ -663,7 +668,8 @@ class CloneClientMachine(PatternMachine[bool]):
         if update.number <= self.number:
             return done
         if self._follows_gap(update):
-            # The client requests at most one snapshot per heartbeat, so this gap is repaired a little later.
+            # Updates were lost, so schedule a new snapshot. It is not requested at once, because gaps may trigger only
+            # one snapshot per heartbeat interval.
             self._refresh_at = min(self._refresh_at, self._asked_at + self._pulse.heartbeat_s)
         self.number = update.number
         return [*self._apply(now, update), *done]
@@ -725,7 +731,10 @@ MAX_REMEMBERED: Final = 10_000  # The server deduplicates this many recent chang
 
 
 class CloneServerMachine(PatternMachine[Any]):
-    """Sends snapshots, applies changes and publishes them with numbers. A change beyond ``max_keys`` is dropped."""
+    """The state machine of a Clone server, which sends snapshots, and publishes each change with a sequence number.
+
+    A change is dropped if it would increase the number of keys beyond ``max_keys``.
+    """
 
     def __init__(self, *, heartbeat_s: float = HEARTBEAT_S, max_keys: int = MAX_KEYS) -> None:
         check_times(heartbeat_s=heartbeat_s)
@@ -736,7 +745,7 @@ class CloneServerMachine(PatternMachine[Any]):
         self._max_keys = max_keys
         self.values: dict[bytes, bytes] = {}
         self._expires_at: dict[bytes, float] = {}
-        # This is a heap. Entries that disagree with ``_expires_at`` are stale, and are skipped.
+        # This is a heap of (expiry time, key). Entries that disagree with ``_expires_at`` are stale, and are skipped.
         self._expiries: list[tuple[float, bytes]] = []
         # The UUIDs of recently applied changes, which are used to detect duplicates.
         self._applied: OrderedDict[bytes, None] = OrderedDict()
@@ -862,16 +871,17 @@ class CloneServerMachine(PatternMachine[Any]):
 
 # -- the machine of a server that has a peer ---------------------------------------------------------------------------
 
-# If a passive server hears from the active server this long after a client's change, it assumes that the active server
-# has applied or dropped that change.
+# A passive server keeps each client's change in case it must take over. It forgets the change if the active server is
+# still alive this long afterwards, because the active server should have applied or dropped the change by then.
 UNCONFIRMED_S: Final = 1.0
 
 
 class _PendingChanges:
     """The changes that a passive server has received from clients, and that the active server has not published.
 
-    The Guide's clients send each change once, to both servers. The passive server applies these changes when it takes
-    over, or they would be lost. A change and its update can arrive in either order, and are matched by their UUID.
+    The ZeroMQ Guide's clients send each change to both servers, and never retry. The passive server therefore applies
+    the pending changes when it takes over, or they would be lost. A client's change and the active server's matching
+    update have the same UUID, and can arrive in either order.
     """
 
     def __init__(self) -> None:

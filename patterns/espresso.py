@@ -35,7 +35,8 @@ class _EspressoProxy(NamedListener):
         publisher_options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        verbose: Options = {zmq.XPUB_VERBOSER: 1}  # A last-value cache upstream must see every subscription.
+        # Forward duplicate subscriptions too, because a last-value cache upstream must notice every new subscriber.
+        verbose: Options = {zmq.XPUB_VERBOSER: 1}
         configs = {
             PUBLISHERS: SocketConfig(zmq.XSUB, publishers, options=publisher_options, max_frame_bytes=max_frame_bytes),
             SUBSCRIBERS: SocketConfig(

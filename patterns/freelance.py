@@ -1,8 +1,10 @@
 """Freelance: a client with several servers, and no broker (docs/patterns/freelance.md).
 
-In the specification (rfc.zeromq.org/spec/10, 10/FLP) a client reaches all servers over one ROUTER, by routing ids that
-any stranger can claim first. This client has a DEALER for each server: the servers see the same frames, and none can
-pose as another. A server that has not answered a ping gets nothing but pings, so no request waits for a dead server.
+In the specification (rfc.zeromq.org/spec/10, 10/FLP), a client reaches all servers through one ROUTER socket, by
+routing id. Any peer can impersonate a server by claiming its id first. This client prevents that by using one DEALER
+socket per server, with the same wire format.
+
+Requests are sent only to servers that answer pings, so that no request is queued for a server known to be dead.
 """
 
 from __future__ import annotations
@@ -169,7 +171,10 @@ class _FreelanceServer(Listener[FreelanceRequest]):
 
 @exported_from("zmesh.patterns")
 class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
-    """One of several equivalent servers. Handlers block pings, so they must return within ``Pulse.silence_s``."""
+    """One of several equivalent servers for a ``FreelanceClient``.
+
+    The server answers no pings while it handles a request, so a handler must return within ``Pulse.silence_s``.
+    """
 
     def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle requests one at a time, until ``stop`` is called.
@@ -206,7 +211,7 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
                     frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
 
-        # A TaskGroup would silently lose a task whose ``handle`` raises CancelledError.
+        # Use ``gather``, because a TaskGroup would silently lose a task whose handler raises ``CancelledError``.
         handlers = [asyncio.create_task(serve_one_by_one()) for _ in range(at_once)]
         try:
             await asyncio.gather(*handlers)
@@ -254,7 +259,8 @@ class _OpenRequest(MultiplexedRequest):
         super().__init__(ticket, frames, tries)
         self.asked: dict[str, None] = {}  # These servers are working on the current attempt.
         self.tried: dict[str, None] = {}  # These servers have already been sent the request.
-        self.failure: ReportError | None = None  # One server's error is held while others may still succeed.
+        # This stores one server's error reply while the client waits for other servers, which may still succeed.
+        self.failure: ReportError | None = None
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
@@ -403,7 +409,10 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
 
 class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
-    """Answers pings and delivers requests. It drops requests beyond ``waiting``: their clients ask another server."""
+    """Answers pings, and delivers requests to the handler.
+
+    While ``waiting`` requests are unanswered, further requests are dropped. Their clients retry on another server.
+    """
 
     def __init__(self, waiting: int) -> None:
         self.refused = 0

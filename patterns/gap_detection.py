@@ -269,7 +269,8 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
             return await self._receive_newest()
         item = await self._driver.next()
         if self._machine.take(item):
-            # The machine's deadline has changed. This empty step makes the driver reset its timer.
+            # Reading the item may have changed the machine's deadline. Call ``act`` with a function that does nothing,
+            # because ``act`` also updates the driver's timer.
             self._driver.act(lambda now: ())
         return self._decode(item) if self._codec.has_values else item
 
@@ -291,8 +292,9 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
 
 # -- messages between an XPUB and its XSUBs ----------------------------------------------------------------------------
 
-# The publisher sends a topic, a header and a body. Replies to one subscriber use that subscriber's private topic. User
-# topics must not start with either of these bytes, which never occur in UTF-8.
+# Each message from the publisher has a topic, a header and a body. Two topic prefixes are reserved: one for heartbeats,
+# and one for private topics, which carry replies to a single subscriber. Neither byte occurs in UTF-8, so they cannot
+# clash with a user's text topic.
 HEARTBEAT: Final = b"\xfe"
 PRIVATE: Final = b"\xff"  # The subscriber's identity follows this byte.
 IDENTITY_BYTES: Final = 16
@@ -344,7 +346,11 @@ def decode_header(frame: bytes) -> PublisherHeader | None:
 
 
 class SubscriberQuery(NamedTuple):
-    """Requests the list of topics with the prefix ``name`` (kind ``T``), or a retransmission of a topic (``R``)."""
+    """A subscriber's request to the publisher.
+
+    Kind ``T`` asks for the list of topics that start with ``name``. Kind ``R`` asks the publisher to retransmit
+    messages of the topic ``name``.
+    """
 
     kind: bytes
     identity: bytes
@@ -378,8 +384,8 @@ def check_topic(topic: bytes) -> None:
 
 MESSAGE_BYTES: Final = 100  # This is the memory overhead of each buffered message.
 READ_AHEAD: Final = 64  # Reading messages in batches halves the driver's time per message.
-# While a large message is in transit, the answer to a query may be that message, or behind it. It may also have been
-# dropped from a full queue, so the query is repeated after this long at the latest.
+# A subscriber does not repeat an unanswered query while a large message is arriving, because the answer may be in or
+# behind that message. It waits at most this long, because the publisher may also have dropped the answer.
 MAX_ANSWER_DELAY_S: Final = 60.0
 
 
@@ -427,8 +433,9 @@ SubscriberEffects = list[Effect[Published | Missed]]
 class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     """Subscribes to ``prefixes``. One ``TopicSubscriber`` per topic checks the sequence numbers.
 
-    The subscriber expects every message that is published after it has joined, and with ``from_first`` also earlier
-    messages. While it is joining, a topic starts at the first message that arrives. ``identity`` is 16 random bytes.
+    The subscriber first joins: it asks the publisher at which sequence number to start each topic. If a message arrives
+    before the answer, its topic starts at that message. With ``from_first``, every topic starts at message 1 instead.
+    ``identity`` is 16 random bytes that name the subscriber's private reply topic.
     """
 
     read_ahead = READ_AHEAD
@@ -461,8 +468,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
-        # These topics have unread messages and no retransmission timer, possibly because their buffers are full. When
-        # the user reads a message, ``take`` checks whether its topic needs a timer again.
+        # These topics have unread messages, so their buffers may be full. A topic with a full buffer stops its timer
+        # for requesting lost messages. When the user reads a message, ``take`` restarts that timer if necessary.
         self._full: dict[bytes, None] = {}
         # This maps each prefix whose topic list is incomplete to the position of its next page.
         self._next_pages: dict[bytes, int] = {}
@@ -517,7 +524,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Postpone the heartbeat timeout and query retries, since the responses may be behind the large message."""
+        """Postpone timeouts and retries while a large message arrives, since heartbeats and answers queue behind it."""
         if not progress.received_bytes:
             return
         self._silent_at = now + self._pulse.silence_s
@@ -543,8 +550,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if now >= self._silent_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
             self._ask_at = math.inf
-            # Until the starting sequence numbers are known, messages that a reconnect loses cannot be detected. During
-            # that time, reopen the socket only if it is not connected.
+            # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
+            # starting sequence number. Until then, keep the socket if it is still connected.
             return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
@@ -632,7 +639,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def _end_page(self, now: float, prefix: bytes, next_page: int, frames: Frames) -> SubscriberEffects:
-        is_complete = list(frames) == [b"%d" % self._topics_received_in_page]  # An incomplete page is requested again.
+        # The END message says how many topics this page of the topic list had. If some were lost, ignore the END
+        # message, so that the page is requested again after a timeout.
+        is_complete = list(frames) == [b"%d" % self._topics_received_in_page]
         if self.state is not NumberedSubscriberState.JOINING or prefix not in self._next_pages or not is_complete:
             return []
         if next_page:
@@ -651,8 +660,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 subscriber.receive_subscribed(now, 1)
         if header.kind is HeaderKind.MESSAGE:
             if subscriber.expected is None:
-                # Start the topic now. The publisher's topic list, which has the starting sequence numbers, may come
-                # late or never, because the publisher may be idle for a long time, or exit.
+                # Choose the topic's starting sequence number now, instead of waiting for the publisher's topic list.
+                # That list may come late or never: a blocking publisher answers only while its program calls it, and
+                # the program may exit.
                 subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES
@@ -696,7 +706,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 class NewestSubscriberMachine(NumberedSubscriberMachine):
     """Holds only the newest message of each topic, and requests a lost message only if it is the newest.
 
-    The machine delivers a topic's first unread message, and ``take_newest`` exchanges that for the newest message.
+    The driver's queue holds only the first unread message of each topic, as a placeholder. When the user reads it,
+    ``take_newest`` returns the topic's newest message instead.
     """
 
     skips_messages = True
@@ -793,7 +804,8 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
 PAGE: Final = 4000  # One response holds at most this many topics or messages.
 # A subscriber that has not requested the topic list after this long is assumed to be a plain SUB socket.
 PLAIN_AFTER_S: Final = 0.1
-# Pages for plain SUB sockets are sent at this interval, because their queues hold only ``MAX_QUEUED`` messages.
+# The last message of each topic is republished for a new plain SUB socket, in batches of ``PAGE``. This pause between
+# batches keeps the subscriber's queue, which holds ``MAX_QUEUED`` messages, from overflowing.
 PAGE_S: Final = 0.05
 
 
@@ -810,8 +822,9 @@ class _PublishedTopic:
 class NumberedPublisherMachine(PatternMachine[Any]):
     """Numbers messages, and buffers them for retransmission. ``run`` is a random id that changes at each restart.
 
-    A plain SUB socket has no private topic. When one subscribes, the last messages are therefore republished to all
-    subscribers of their topics. A ``NumberedSubscriber`` discards these duplicates by their sequence numbers.
+    With ``keeps_last``, a new subscriber first gets the last message of each topic. The publisher cannot address a
+    single plain SUB socket, so when one subscribes, it republishes those messages to all subscribers. A
+    ``NumberedSubscriber`` discards the duplicates by their sequence numbers.
     """
 
     def __init__(
@@ -837,7 +850,9 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         # These topics have had messages since the last heartbeat.
         self._active: dict[bytes, _PublishedTopic] = {}
         self._heartbeat_at = 0.0
-        self._new_prefixes: Counter[bytes] = Counter()  # Counts new subscriptions that may be plain SUB sockets.
+        # This counts, by prefix, the new subscribers that have not asked for the topic list. They may be plain SUB
+        # sockets, which never ask.
+        self._new_prefixes: Counter[bytes] = Counter()
         self._topics_to_republish: Iterator[bytes] = iter(())
         self._plain_at = math.inf
 
@@ -909,7 +924,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return SendMessage(SUBSCRIBERS, [private, encode_header(PublisherHeader(kind, self._run, number)), *frames])
 
     def _answer_topics(self, query: SubscriberQuery) -> list[Effect[Any]]:
-        """Send one page of matching topics, each with the subscriber's first sequence number."""
+        """Send one page of the topic list, with the sequence number at which the subscriber should start each topic."""
         private = PRIVATE + query.identity
         count = 0
         effects: list[Effect[Any]] = []
@@ -925,7 +940,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return [*effects, self._answer(private, HeaderKind.END, next_page, query.name, b"%d" % count)]
 
     def _answer_plain(self, now: float) -> list[Effect[Any]]:
-        """Republish one page of last messages for newly subscribed plain SUB sockets."""
+        """Republish the last messages of up to ``PAGE`` topics, for plain SUB sockets that have just subscribed."""
         prefixes = tuple(prefix for prefix, sockets in self._new_prefixes.items() if sockets)
         self._new_prefixes.clear()
         if prefixes:

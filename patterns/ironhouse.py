@@ -1,7 +1,8 @@
 """Ironhouse and Stonehouse: encryption and client authentication (docs/patterns/ironhouse.md).
 
-In a Stonehouse everybody who knows the server's public key may connect, in an Ironhouse only clients whose keys are
-known. (P. Hintjens, Using ZeroMQ Security, 2013, "The Stonehouse Pattern" and "The Ironhouse Pattern".)
+A Stonehouse server admits every client that knows the server's public key. An Ironhouse server admits only clients
+whose public keys it knows. (P. Hintjens, Using ZeroMQ Security, 2013, "The Stonehouse Pattern" and "The Ironhouse
+Pattern".)
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 logger = logging.getLogger("zmesh.patterns")
 
-# These ZAP domains tell the authenticator whether a socket admits only known keys, or any key.
+# A socket's authentication (ZAP) domain tells the authenticator whether to admit only known keys (Ironhouse) or any key
+# (Stonehouse).
 IRONHOUSE: Final = b"ironhouse"
 STONEHOUSE: Final = b"stonehouse"
 
@@ -69,7 +71,7 @@ class Certificate:
 
     @classmethod
     def load(cls, file: str | Path) -> Self:
-        """Read a ``.key_secret`` file of ``save`` or of pyzmq's ``zmq.auth``. Raises ``KeystoreError``."""
+        """Read a ``.key_secret`` file written by ``save`` or by pyzmq's ``zmq.auth``. Raises ``KeystoreError``."""
         public, secret = _load(file)
         if secret is None:
             raise KeystoreError(f"{file} has no secret key: use the file that ends in .key_secret")
@@ -78,7 +80,7 @@ class Certificate:
     def save(self, directory: str | Path, name: str) -> None:
         """Write ``name.key``, which you can give to others, and ``name.key_secret``, which only this user can read.
 
-        Raises ``KeystoreError``, also if these files exist.
+        Raises ``KeystoreError`` if either file already exists or cannot be written.
         """
         directory = path_of(directory)
         secret = directory / f"{name}.key_secret"
@@ -203,8 +205,10 @@ class AllowedKeys:
         self._amended: dict[bytes, str | None] = {}
         self._directory: Path | None = None
         self._names: dict[bytes, str] = {}
-        self._files: dict[str, tuple[object, bytes | None]] = {}  # Maps file names to (version, key).
-        # This is the directory's mtime at the last scan, or None if that was too recent to be reliable.
+        # This maps each file name to a fingerprint of the file's metadata, and to the public key in the file.
+        self._files: dict[str, tuple[object, bytes | None]] = {}
+        # This is the directory's mtime at the last scan. It is None if the directory had only just changed, because a
+        # further change could then leave the mtime the same.
         self._scanned_mtime_ns: int | None = None
         self._removed: set[bytes] = set()
         self._is_unreadable = False
@@ -347,7 +351,7 @@ class IronhouseDoor(_IronhouseDoor):
     Changes in the directory apply at once. A client whose file is removed also loses its connections to the patterns
     of this context, within a second.
 
-    Open the door before the sockets and close it after them, preferably in a ``with`` block. The door is thread-safe,
+    Create this object before the sockets and close it after them, preferably in a ``with`` block. It is thread-safe,
     and runs in its own thread, so that new connections do not wait for a busy event loop or handler.
     """
 
@@ -370,7 +374,7 @@ class IronhouseDoor(_IronhouseDoor):
 
 @exported_from("zmesh.patterns")
 class AsyncIronhouseDoor(_IronhouseDoor):
-    """``IronhouseDoor`` for ``async with``. It has a thread too, and ``decide`` is a plain function that runs there."""
+    """``IronhouseDoor`` for ``async with``. ``decide`` runs in a background thread, so it must not be async."""
 
     async def __aenter__(self) -> Self:
         self._start()
@@ -408,7 +412,7 @@ class ZapMachine(PatternMachine[None]):
         address = frames[5].decode("utf-8", "replace")
         name = self._allowed.get(public)
         if name is not None:
-            # An ipc address includes the client's process id, so all such addresses are stored as one.
+            # Store every ipc address as "". Each includes a process id, so the set would otherwise keep growing.
             host = "" if address.startswith("localhost:") else address
             self.addresses.setdefault(public, set()).add(host)
         if name is None and has_key and frames[4] == STONEHOUSE:

@@ -126,7 +126,7 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
 
 
 class MultiplexedRequest:
-    """One of several requests that share a connection, and so wait behind each other on a slow link."""
+    """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
 
     __slots__ = ("frames", "retry_at", "sent_at", "ticket", "tries_left", "uploaded_bytes")
 
@@ -149,11 +149,13 @@ class MultiplexedRequest:
 def delayed_requests(
     requests: Mapping[bytes, MultiplexedRequest], progress: Progress, answered_sent_at: float
 ) -> list[bytes]:
-    """Return the numbers of the requests that a slow link delays. ``requests`` must be in sending order.
+    """Return the numbers of the requests whose timeouts should be postponed, because a large message is in transit.
 
-    An upload delays its own request and all later requests. A download may be the reply to any request that the server
-    has not skipped: ``answered_sent_at`` is the send time of the newest answered request. These rules ensure that other
-    traffic cannot keep an unanswered request from timing out.
+    ``requests`` must be in sending order. Outgoing bytes delay the request that they belong to, and all later requests.
+
+    Incoming bytes may be a reply. They delay only the requests sent since ``answered_sent_at``, which is the send time
+    of the newest answered request. The server seems to have skipped any older request, so other traffic must not keep
+    that request from timing out.
     """
     delayed = []
     unassigned_bytes = progress.sent_bytes
@@ -206,9 +208,11 @@ def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
 class LazyPirateMachine(PatternMachine[list[bytes]]):
     """Sends one request at a time, with the frames of a REQ socket that has ``REQ_CORRELATE`` set.
 
-    The envelope's request number keeps a duplicate reply from being matched to the next request. Without
-    ``is_numbered``, the envelope is that of a plain REQ socket. ``servers`` are socket names: the first attempt goes to
-    the server that replied last, and each retry goes to the next server.
+    Each request carries a number that the reply echoes, so a duplicate reply is not mistaken for the reply to the next
+    request. Without ``is_numbered``, the number is omitted, as by a plain REQ socket.
+
+    ``servers`` are socket names. The first attempt goes to the server that replied last, and each retry goes to the
+    next server.
     """
 
     def __init__(

@@ -1,10 +1,10 @@
 """Majordomo: services behind a broker (docs/patterns/majordomo.md).
 
-Workers offer a service by its name, and clients ask the broker for it. Version 1 is 7/MDP; version 2 is 18/MDP, which
-has replies in parts. The broker speaks both. (rfc.zeromq.org/spec/7, /spec/18, and /spec/8 for questions to the
-broker.)
+Workers register under a service name, and the broker routes each request to a worker of the named service. The broker
+supports protocol version 1 (rfc.zeromq.org/spec/7, 7/MDP) and version 2 (18/MDP), which adds streamed replies. It also
+answers service discovery requests (8/MMI).
 
-The worker's and the queue's states are those of Paranoid Pirate, in ``paranoid_pirate.py``.
+The worker and the broker reuse the state machines of ``paranoid_pirate.py``.
 """
 
 from __future__ import annotations
@@ -330,7 +330,8 @@ _COMMANDS: Final[Mapping[int, Sequence[WorkerCommand]]] = {
 class MajordomoCodec(WorkerCodec):
     """The MDP/Worker wire format: a header, a one-byte command code, and the command's arguments.
 
-    The Guide's brokers and workers send a heartbeat every 2.5 to 5 s.
+    The default heartbeat timeout is long, because the ZeroMQ Guide's brokers and workers send a heartbeat only every
+    2.5 to 5 s.
     """
 
     pulse = Pulse(heartbeat_s=1.0, silence_s=10.0)
@@ -404,7 +405,9 @@ class _VersionQueueMachine(WorkerQueueMachine):
 
 
 class MajordomoBrokerMachine(QueueMachine):
-    """Serves both versions on one socket. Headers tell clients and workers, and the versions, apart.
+    """The broker's state machine, which serves both protocol versions on one socket.
+
+    A message's header shows its version, and whether it comes from a client or a worker.
 
     The versions do not share workers, because a version 1 client cannot receive partial replies.
     """
@@ -458,11 +461,13 @@ class MajordomoBrokerMachine(QueueMachine):
 # -- the client's machine ----------------------------------------------------------------------------------------------
 
 
-MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # The limit is high, because exceeding it fails the request.
+# A blocking client buffers at most this much of a streamed reply. The limit is high, because exceeding it fails the
+# request.
+MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024
 
 
 class MajordomoClientMachine(LazyPirateMachine):
-    """A Lazy Pirate client for named services. It delivers each part of a reply, and then an empty list.
+    """A Lazy Pirate client for named services. It delivers each part of a reply, and then ``[]`` to mark the end.
 
     The protocol has no request ids. A late reply still cannot be mistaken for the reply to the next request: the broker
     answers each request once, and this client closes its connection when it gives up on a request.

@@ -291,7 +291,8 @@ class WorkerMessage(NamedTuple):
     body: Sequence[bytes] = ()
 
 
-# No client has this return address. A worker replies to it to become idle again without answering the client.
+# This return address belongs to no client. A worker sends its reply here to tell the queue that it is idle again,
+# without answering the real client.
 NOBODY: Final = (b"zmesh-nobody",)
 
 
@@ -312,7 +313,11 @@ class WorkerCodec(ABC):
 
 
 class ParanoidPirateCodec(WorkerCodec):
-    """The 6/PPP wire format. Requests and replies look alike, so ``incoming`` says which this side receives."""
+    """The wire format of Paranoid Pirate (6/PPP).
+
+    Requests and replies have the same format. ``incoming`` says how to decode them: as REQUEST in a worker, or as REPLY
+    in a queue.
+    """
 
     READY: Final = b"\x01"
     HEARTBEAT: Final = b"\x02"
@@ -389,8 +394,9 @@ class WorkerMachine(PatternMachine[list[bytes]]):
     An idle worker reconnects whenever the queue has been silent for ``silence_s``. If the queue disconnects the worker
     repeatedly, the worker backs off exponentially, from ``pause_s`` to ``longest_pause_s``.
 
-    A busy worker tolerates silence, because the Guide's queues send heartbeats only to idle workers. Those queues also
-    treat each heartbeat as READY, so a busy worker may receive further requests, which it buffers.
+    A busy worker has no heartbeat timeout, because the ZeroMQ Guide's queues send heartbeats only to idle workers.
+    Those queues also assume that a worker is idle whenever it sends a heartbeat. A busy worker may therefore receive
+    further requests, which it buffers.
     """
 
     def __init__(
@@ -413,7 +419,8 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._address: Frames = ()
         self._waiting: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
         self._consecutive_disconnects = 0
-        self._heartbeat_at = 0.0  # In the state PAUSING, this is the time to reconnect.
+        # This is the time to send the next heartbeat or, in the state PAUSING, the time to reconnect.
+        self._heartbeat_at = 0.0
         self._lost_at = 0.0  # The queue is considered dead if it stays silent until this time.
 
     def start(self, now: float) -> WorkerEffects:
@@ -466,8 +473,9 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._lost_at = now + self._pulse.silence_s
         message = WorkerMessage(WorkerCommand.REPLY, self._address, body)
         if type(body) is ErrorReply and not accepts_errors(self._address):
-            # This client cannot read errors, so make the queue reassign the request. DISCONNECT would do that too, but
-            # crashes the ZeroMQ Guide's Python broker.
+            # This client does not understand error replies. Tell the queue that this worker is idle without answering
+            # the client, so that the queue reassigns the request. Sending DISCONNECT would do that too, but it crashes
+            # the ZeroMQ Guide's Python broker.
             message = self._ready if self._codec.may_register_again else message._replace(address=NOBODY)
         return [*self._send(now, message), *self._begin_next()]
 
@@ -593,7 +601,8 @@ class RegisteredWorker:
         self.asked_at = 0.0
         self.lost_at = 0.0
         self.reply_by = 0.0
-        # Many workers cannot send heartbeats while they are busy, so their silence does not indicate a failure.
+        # This becomes true once the worker has sent a heartbeat while handling a request. Many workers cannot do that,
+        # so until then, missing heartbeats during a request do not count as a failure.
         self.sends_heartbeats_at_work = False
 
 
@@ -611,7 +620,7 @@ class QueuedRequest:
 
 
 class ServiceQueue:
-    """The workers and the waiting requests of one service. Paranoid Pirate has a single one, whose name is empty."""
+    """The workers and the waiting requests of one service. Paranoid Pirate has a single, unnamed service."""
 
     __slots__ = ("idle", "name", "waiting", "workers")
 
@@ -707,7 +716,8 @@ class WorkerQueueMachine(QueueMachine):
         if worker is None:
             return []
         if worker.request is not None and frames[1:] != self._heartbeat:
-            worker.request.tries -= 1  # The request never reached the worker.
+            # The request never reached the worker, so do not count this attempt.
+            worker.request.tries -= 1
         return self._remove(now, worker)
 
     def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
@@ -792,7 +802,8 @@ class WorkerQueueMachine(QueueMachine):
         if worker.state is RegisteredWorkerState.IDLE:
             worker.lost_at = now + self._pulse.silence_s
             return
-        # On a slow line, the first heartbeats after a request may have left before the request reached the worker.
+        # Record that this worker can send heartbeats while it is busy. Heartbeats that arrive soon after the request
+        # prove nothing: on a slow link, the worker may have sent them before it got the request.
         worker.sends_heartbeats_at_work |= now >= worker.asked_at + self._pulse.silence_s
         self._expect_sign_of_life(now, worker)
 

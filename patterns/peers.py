@@ -27,7 +27,8 @@ from zmesh.patterns.machine.settings import check_counts, check_times, topics_of
 from zmesh.patterns.machine.sockets import Socket
 
 TIMEOUT_S: Final = 10.0
-POLL_INTERVAL_S: Final = 0.005  # Only the asyncio classes poll.
+# The asyncio classes check for new peers at this interval. The blocking classes wait on the socket instead.
+POLL_INTERVAL_S: Final = 0.005
 
 FAILURES: Final = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
@@ -215,7 +216,11 @@ class _Subscriptions(_Watch):
 
 @exported_from("zmesh.patterns")
 class Subscriptions(_Subscriptions):
-    """Counts an XPUB socket's subscriptions. Create this before binding or connecting, and never read the socket."""
+    """Counts an XPUB socket's subscriptions.
+
+    Create this object before the socket binds or connects. Do not receive from the socket yourself, because this object
+    must see every subscription message.
+    """
 
     def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""

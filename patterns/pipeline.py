@@ -167,7 +167,9 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
     async def results(
         self, tasks: Iterable[Task], *, return_exceptions: bool = False
     ) -> AsyncIterator[tuple[Task, Body]]:
-        """Yield ``(task, result)`` in order of completion. Raises ``PeerLost`` if a task loses ``tries`` workers.
+        """Yield ``(task, result)`` in order of completion.
+
+        Raises ``PeerLost`` if ``tries`` workers were lost while handling the same task.
 
         A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
         """

@@ -111,7 +111,7 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
             timeout_s: How long to wait, or None for no limit. With 0, the call does not wait.
 
         Returns:
-            The frames, of which a codec decodes the last one. None after the timeout, or once ``stop`` was called.
+            The message's frames, or None after the timeout or ``stop``. With a codec, the last frame is decoded.
         """
         until = self._driver.end_of(timeout_s)
         message: list[Any] = []
@@ -161,7 +161,8 @@ class PlainSubscriberMachine(PatternMachine[bool]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
         if self.skips_messages:
-            # The first frame cannot serve as the key, because many publishers put data or a counter into it.
+            # Keep one message per socket and subscribed prefix. The whole first frame cannot serve as the key, because
+            # many publishers put data or a counter into it.
             self._unread[socket, next(filter(frames[0].startswith, self._topics), b"")] = frames
         else:
             self._unread[next(self._numbers)] = frames

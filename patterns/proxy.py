@@ -1,7 +1,8 @@
-"""Proxy: a fixed address between programs that start and stop on both sides (docs/patterns/proxy.md).
+"""Proxy: a fixed address between clients and servers, or publishers and subscribers (docs/patterns/proxy.md).
 
-Both sides connect to it, and none has to know the other. It does what ``zmq_proxy`` does, and can be stopped and asked
-for its counters. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Shared Queue" and "The Dynamic Discovery Problem".)
+Both sides connect to the proxy, so programs can come and go without knowing each other's addresses. The proxy works
+like ``zmq_proxy``, but can also be stopped, and counts its messages. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Shared
+Queue" and "The Dynamic Discovery Problem".)
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class _PublicationProxy(NamedListener):
 
 @exported_from("zmesh.patterns")
 class PublicationProxy(_PublicationProxy, BlockingService[None]):
-    """Forwards from PUB sockets that connect to ``publishers`` to SUB sockets at ``subscribers``. Call ``run``."""
+    """Forwards messages from publishers to subscribers. Call ``run`` to serve.
+
+    PUB sockets connect to the address ``publishers``, and SUB sockets to the address ``subscribers``.
+    """
 
 
 @exported_from("zmesh.patterns")
@@ -132,7 +136,9 @@ class _RequestProxy(NamedListener):
 
 @exported_from("zmesh.patterns")
 class RequestProxy(_RequestProxy, BlockingService[None]):
-    """Forwards requests from REQ sockets at ``clients`` to REP sockets at ``servers``, round-robin. Call ``run``.
+    """Distributes requests among servers, round-robin. Call ``run`` to serve.
+
+    REQ sockets connect to the address ``clients``, and REP sockets to the address ``servers``.
 
     While no server is connected, up to ``waiting`` requests are queued, each for at most ``waiting_s`` seconds.
     """
@@ -187,7 +193,10 @@ class RequestProxyMachine(PatternMachine[None]):
         return []
 
     def handle_timeout(self, now: float) -> list[Effect[None]]:
-        """Send the oldest request. If that works, the next one follows at once."""
+        """Drop expired requests, and try to send the oldest remaining request.
+
+        The next request is due immediately, unless this send fails and ``unsent`` postpones the deadline.
+        """
         while self._waiting and self._waiting[0][0] <= now:
             self._waiting.popleft()
             self._dropped += 1

@@ -167,11 +167,11 @@ class SharedClient:
         self.close()
 
     def _lock(self) -> threading.Lock:
-        """Return the lock that orders ``submit`` and ``close``. A forked child needs a new, unlocked one."""
+        """Return this process's lock, which keeps ``submit`` and ``close`` from running at the same time."""
         return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def _start(self) -> None:
-        """Start the thread, and wait until it has opened the socket. A forked process needs its own."""
+        """Start the thread, and wait until it has opened the socket. A forked child calls this again."""
         self._end = asyncio.Event()
         opened: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(target=self._run, args=(opened,), name="shared-client", daemon=True)

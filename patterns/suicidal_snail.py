@@ -1,7 +1,8 @@
 """Suicidal Snail: a subscriber that gives up instead of acting on stale messages (docs/patterns/suicidal-snail.md).
 
-Messages carry the publisher's time. A subscriber that takes one too late raises ``TooSlow`` from then on. (P. Hintjens,
-The ZeroMQ Guide, chapter 5, "Slow Subscriber Detection".) In the Guide all clocks must agree; here they need not.
+Each message carries the publisher's timestamp. Once a subscriber reads a message too late, that call and all later
+calls raise ``TooSlow``. (P. Hintjens, The ZeroMQ Guide, chapter 5, "Slow Subscriber Detection".) Unlike in the Guide,
+the clocks need not be synchronized.
 """
 
 from __future__ import annotations
@@ -82,7 +83,10 @@ class _SnailPublisher(Listener[None]):
 
 @exported_from("zmesh.patterns")
 class SnailPublisher(_SnailPublisher, BlockingHandle[None]):
-    """Publishes timestamped messages at ``endpoint``. Messages beyond ``waiting`` per subscriber are dropped."""
+    """Publishes timestamped messages at ``endpoint``.
+
+    At most ``waiting`` messages are queued for each subscriber. Further messages are dropped.
+    """
 
 
 @exported_from("zmesh.patterns")
@@ -207,7 +211,11 @@ _STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")
 
 
 class SnailPublisherMachine(PatternMachine[None]):
-    """Timestamps messages. ``run`` is 8 random bytes that identify the clock, which may change at each start."""
+    """Adds a timestamp to each message.
+
+    ``run`` is 8 random bytes, chosen at each start. Subscribers compare only timestamps with the same ``run``, because
+    the clock's origin may change with a restart.
+    """
 
     def __init__(self, run: bytes) -> None:
         self._run = run
@@ -237,7 +245,7 @@ STATES: Final = StateTable(
     ],
 )
 
-# The backlog's size limit grows with ``waiting``, the limit on unread messages, by this many bytes per message.
+# A subscriber may buffer this many bytes for each unread message that its ``waiting`` argument allows.
 BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING
 MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
 # Two clocks that are each accurate to 100 ppm drift apart by at most this many seconds per second.
@@ -248,8 +256,8 @@ class PublisherClock:
     """Measures delay without synchronized clocks, by assuming that the fastest message had no delay.
 
     The smallest difference between arrival time and send time is the base delay (S. Shalunov et al., Low Extra Delay
-    Background Transport, RFC 6817, 2012). It may rise only as fast as clocks drift apart, so even a delay that builds
-    up over hours is detected.
+    Background Transport, RFC 6817, 2012). A message's delay is measured relative to this base. The base may rise only
+    as fast as clocks drift apart, so even a delay that builds up over hours is detected.
     """
 
     __slots__ = ("_min_offset_s", "_seen_at")
@@ -315,7 +323,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
                 return []
         elif not self._waiting:
             self._oldest_since = now
-        elif now - self._oldest_since > self._max_delay_s:  # Fail early, because ``take`` would fail anyway.
+        elif now - self._oldest_since > self._max_delay_s:
+            # The oldest unread message is already too old, so fail now instead of buffering more messages.
             self._die(SnailEvent.LATE, self._lateness(now - self._oldest_since))
             return []
         self._waiting += 1

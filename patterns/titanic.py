@@ -1,8 +1,8 @@
 """Titanic: requests that wait on a disk until a service can answer them (docs/patterns/titanic.md).
 
-To the Majordomo broker, a Titanic server is three workers, for the services ``titanic.request``, ``titanic.reply`` and
-``titanic.close``, and a few clients that send the stored requests to the services they are for.
-(rfc.zeromq.org/spec/9, 9/TSP.)
+A Titanic server connects to a Majordomo broker in two roles. As a worker, it offers the services ``titanic.request``,
+``titanic.reply`` and ``titanic.close``. As a client, it forwards each stored request to the service that the request
+names. (rfc.zeromq.org/spec/9, 9/TSP.)
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class JobKind(enum.Enum):
 
 
 class DiskJob(NamedTuple):
-    """A storage operation, whose result goes to ``TitanicMachine.finish_job``. ``socket`` names the requester."""
+    """A storage operation, whose result goes to ``TitanicMachine.finish_job``.
+
+    ``socket`` is the socket name of the server's internal Majordomo worker or client that needs the result.
+    """
 
     kind: JobKind
     request_id: bytes = b""
@@ -235,7 +238,8 @@ class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
         """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed."""
         until = None if for_s is None else time.monotonic() + for_s
         while (job := self._driver.next(None if until is None else until - time.monotonic())) is not None:
-            with self._driver.handling(job):  # After Ctrl-C interrupts a job, ``run`` may be called again.
+            # If Ctrl-C interrupts the operation, ``handling`` marks it as failed, so that ``run`` can be called again.
+            with self._driver.handling(job):
                 status, frames = self._store.do(job)
             self._driver.act(self._machine.finish_job, job, status, frames)
 
@@ -335,7 +339,10 @@ class _Caller:
 
 
 class TitanicMachine(PatternMachine[DiskJob]):
-    """The Titanic server: three Majordomo workers that serve clients, and ``callers`` that forward stored requests.
+    """The state machine of a Titanic server.
+
+    It contains three Majordomo workers, one for each ``titanic.*`` service, and several Majordomo clients that forward
+    the stored requests. ``callers`` is the number of those clients.
 
     Request bodies are kept on disk only. A service that does not reply is retried after ``retry_s``.
     """
@@ -361,9 +368,11 @@ class TitanicMachine(PatternMachine[DiskJob]):
             **{name: caller.client for name, caller in self._callers.items()},
         }
         self._states: dict[bytes, StoredRequestState] = {}  # Only unanswered requests are tracked.
-        self._waiting: dict[bytes, deque[bytes]] = {}  # Maps services, in round-robin order, to request ids.
+        # This maps each service to the ids of its waiting requests. The services take turns in the order of the keys.
+        self._waiting: dict[bytes, deque[bytes]] = {}
         self._retry_at: dict[bytes, float] = {}  # Maps each unresponsive service to its retry time.
-        self._available: dict[bytes, None] = {}  # These services have replied, and need no check for workers.
+        # These services answered their last request, so there is no need to ask the broker whether they have workers.
+        self._available: dict[bytes, None] = {}
         self._delete_old_at = 0.0
 
     @property
@@ -382,7 +391,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
         effects = [
             effect for name, part in self._parts.items() for effect in self._translate(now, name, part.start(now))
         ]
-        for name, caller in self._callers.items():  # Requests from before a reopen will never get a reply.
+        # Requeue the requests that were being forwarded when the server was last closed. Their replies cannot arrive on
+        # the new connections.
+        for name, caller in self._callers.items():
             effects += self._translate(now, name, caller.client.cancel(now, 0))
             self._put_back(caller)
         return [*effects, *self._ask_services(now)]
@@ -482,7 +493,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return True
 
     def _take_request(self, service: bytes) -> bytes:
-        """Pop the service's next request id, or b"", and move the service to the end of the round-robin order."""
+        """Remove and return the id of the service's next request, or b"" if there is none.
+
+        The service moves to the end of the round-robin order.
+        """
         requests = self._waiting.pop(service)
         while requests and requests[0] not in self._states:
             requests.popleft()

@@ -1,8 +1,8 @@
 """Transfer: resumable transfer of large data in chunks, with flow control (docs/patterns/transfer.md).
 
-The client grants the server credit, in chunks and bytes, and after an interruption resumes where it was. (P. Hintjens,
-The ZeroMQ Guide, chapter 7, "Transferring Files"; credit as in H. T. Kung, T. Blackwell and A. Chapman, Credit-based
-flow control for ATM networks, 1994.)
+The client grants credit, which limits how many chunks and bytes the server may send. After an interruption, the client
+resumes at the first missing chunk. (P. Hintjens, The ZeroMQ Guide, chapter 7, "Transferring Files"; credit as in H. T.
+Kung, T. Blackwell and A. Chapman, Credit-based flow control for ATM networks, 1994.)
 """
 
 from __future__ import annotations
@@ -93,7 +93,9 @@ class _TransferClient(Handle[Chunk]):
         self._machine = TransferClientMachine(window, timeout_s=timeout_s, tries=tries)
         config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
         self._drive(self._machine, {SERVER: config}, context)
-        keep_freed_memory()  # Chunks arrive in bursts, so page faults would otherwise take a third of the CPU time.
+        # Make the allocator keep freed memory for the next burst of chunks. Returning it to the operating system causes
+        # page faults, which would take a third of the CPU time.
+        keep_freed_memory()
 
 
 @exported_from("zmesh.patterns")
@@ -183,7 +185,8 @@ class _TransferServer(Listener[ChunkRequest]):
         """
         self._machine = TransferServerMachine(idle_s=idle_s, transfers=transfers)
         self._codec = FrameCodec(max_frame_bytes)
-        # ZeroMQ frees queue capacity in steps of half the high-water mark, so a whole window must fit into one half.
+        # Make the send queue twice as long as the largest flow control window. ZeroMQ frees queue capacity only in
+        # steps of half the high-water mark, so a whole window must fit into one half.
         defaults: Options = {zmq.SNDHWM: 2 * MAX_WINDOW + 2}
         config = SocketConfig(
             zmq.ROUTER, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
@@ -224,7 +227,8 @@ class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
 
         Args:
             read: Called as ``read(name, number)``, counting from 0, and returns the chunk, or None after the last.
-                ``Refused`` is passed on to the client. Other exceptions are logged, and sent by name as ``Refused``.
+                ``Refused`` is passed on to the client. Other exceptions are logged, and the client gets a ``Refused``
+                error that names their type.
             raise_errors: Whether exceptions other than ``Refused`` also propagate from this method.
             for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """
@@ -269,7 +273,8 @@ CHUNK: Final = b"\x11"
 END: Final = b"\x12"
 REFUSED: Final = b"\x13"
 
-MAX_CHUNKS: Final = 2**32  # Limits how far a client can make the server seek.
+# A transfer must start below this chunk number, which limits how far a client can make the server seek.
+MAX_CHUNKS: Final = 2**32
 
 _HEADER: Final = struct.Struct(">cIQ")
 _CREDIT: Final = struct.Struct(">QQ")
@@ -476,7 +481,10 @@ class _Transfer:
 
 
 class TransferServerMachine(PatternMachine[ChunkRequest]):
-    """Delivers requests for chunks, one for each client at a time, and expects ``reply`` or ``refuse`` for each."""
+    """The server's state machine, which asks ``serve`` to read one chunk at a time for each client.
+
+    ``serve`` answers each ``ChunkRequest`` by calling ``reply`` or ``refuse``.
+    """
 
     def __init__(self, *, idle_s: float = IDLE_S, transfers: int = MAX_TRANSFERS) -> None:
         check_times(idle_s=idle_s)

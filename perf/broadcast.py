@@ -37,9 +37,9 @@ from zmesh.testing import Conditions, Delay, Host, Process, World
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------
 
-# The nodes run the same state machines as real nodes: ``Plumtree``, and ``Overlay``, which finds neighbours on the
-# membership rings. Links preserve order, and lose nothing while both ends are alive. Each message counts with its
-# encoded size.
+# The simulated nodes run the same state machines as real nodes. ``Overlay`` chooses a node's neighbours, and
+# ``Plumtree`` builds the broadcast trees over them. Links preserve order, and lose nothing while both ends are alive.
+# Traffic is counted by each message's encoded size.
 
 PAYLOAD: Final = bytes(64)
 # Each link gets one of ``DISTINCT_DELAYS`` delays from this range. A message's delay varies by 10% around it.
@@ -135,7 +135,8 @@ class TreeMesh:
         self.lost = 0
         self.sent_bytes = {"frames": 0, "announcements": 0}
         self.sent = {"frames": 0, "announcements": 0}
-        self.hops: list[int] = []  # one entry per delivery
+        # This lists the hop count of each delivery.
+        self.hops: list[int] = []
         self.published_at: dict[tuple[str, int], float] = {}
         # These two record how many nodes have received each message, and when the last node did.
         self.deliveries: dict[tuple[str, int], int] = {}
@@ -215,7 +216,7 @@ CRASH_SHARE: Final = 0.8
 WATCH_S: Final = 15.0
 # After the crash, each publisher sends a message at this interval.
 PAUSE_S: Final = 0.5
-# A message that takes longer than this to reach some node did not follow an intact tree.
+# A message counts as late if it takes longer than this to reach any one node, which shows that its tree was broken.
 LATE_S: Final = 0.2
 HOPS: Final = {1000: 9.0, 10_000: 12.0}
 GOALS: Final = (

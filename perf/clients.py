@@ -8,8 +8,8 @@ The zmesh clients attach to a running ``zmesh-node``. The benchmark measures:
 - the private memory and the CPU time of idle clients;
 - a blocking call to a function on another node, from an attached client and from a client with its own node.
 
-Scripts run with ``python -S`` and only their own packages, because aiohttp would double the start time of nats-py. The
-benchmark reads /proc, so it needs Linux.
+Scripts run with ``python -S``, and can import only their own packages. Otherwise nats-py would import the optional
+aiohttp, which doubles its start time. The benchmark reads /proc, so it needs Linux.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ for _ in range(int(sys.argv[2])):
 assert ("attached" in repr(mesh)) == (not sys.argv[1])
 print(statistics.median(times) * 1e6)
 """
-Values = dict[str, dict[str, list[float]]]  # by metric and system
+# Measurements are stored as ``values[metric][system]``.
+Values = dict[str, dict[str, list[float]]]
 
 
 class System(NamedTuple):
@@ -131,7 +132,8 @@ def serving(system: System, ready: str, *arguments: str) -> Iterator[int]:
     """Start a server, wait until it prints a line that contains ``ready``, and yield its process id."""
     with system.start(*arguments) as server:
         assert server.stdout is not None
-        reader = threading.Thread(target=server.stdout.read)  # a node would block once the pipe is full
+        # Keep reading the server's output, because the server would block if the pipe filled up.
+        reader = threading.Thread(target=server.stdout.read)
         try:
             if not any(ready in line for line in server.stdout):
                 raise SideFailed(f"the server of {system.name} did not start")
@@ -167,7 +169,8 @@ def private_mb(pid: int) -> float:
 
 
 def _measure_scripts(systems: list[System], options: argparse.Namespace, values: Values) -> None:
-    for number in range(1 + options.runs):  # the first round compiles the modules
+    # The first round compiles the modules, so its time is not recorded.
+    for number in range(1 + options.runs):
         for system in systems:
             with _scripts(system, 1) as (answered, seconds):
                 if not answered:
@@ -191,7 +194,8 @@ def _measure_scripts(systems: list[System], options: argparse.Namespace, values:
 def _measure_calls(zmesh: System, options: argparse.Namespace, values: Values) -> None:
     """Time calls that cross two nodes.
 
-    Clients try nodes in name order, so they attach to the node "entry", which serves nothing.
+    The function runs on the node "worker". A client attaches to the first node in name order, which is "entry", so that
+    node must forward each call.
     """
     with serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json", "--name", "entry"):
         for _ in range(options.runs):

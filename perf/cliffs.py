@@ -5,9 +5,10 @@ Run: ``python perf/cliffs.py --case sends/64 --quick``.
 Two nodes run in separate processes. Each result is their combined CPU time per message. The cases are ``sends/64``,
 ``sends/65536`` and ``sends/1048576`` (payload bytes), and ``requests/1`` and ``requests/100`` (requests in flight).
 
-A case is a table whose first row is the baseline: a plain send, or a request with ``timeout_s``, to an agent id. Each
-row alternates with the baseline in bursts of 0.1 s. ``times_by_id`` is the median ratio of these pairs, so it is also
-valid on a busy machine. With ``--against``, ``times_the_other`` is the ratio to the same row in another checkout.
+Each case prints a table. The first row is the baseline: a plain send, or a request with ``timeout_s``, to an agent id.
+Each row is measured in bursts of 0.1 s that alternate with bursts of the baseline, so other load on the machine affects
+both alike. ``times_by_id`` is the median ratio of the row's CPU time to the baseline's. With ``--against``,
+``times_the_other`` is the ratio to the same row in another checkout.
 
 Durable messages are stored in temporary directories. Set TMPDIR to measure another disk.
 """
@@ -38,7 +39,8 @@ from harness.runner import (
     run_script,
 )
 
-BURST_US = 100_000  # CPU time per burst
+# Each burst of messages is sized to use about this much CPU time.
+BURST_US = 100_000
 GOALS = [
     Goal(case, "times_by_id", "", at_most=use.at_most, ours=f"{use.name}; ")
     for case, uses in TABLES.items()

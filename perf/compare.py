@@ -25,7 +25,10 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh child process. Importing zmesh only here saves half a second in each other library's process."""
+    """Run zmesh's part of a benchmark in a child process.
+
+    zmesh is imported lazily, so that the other libraries' child processes start half a second sooner.
+    """
     from harness import mesh
 
     mesh.ROLES[job.role](channel, job)

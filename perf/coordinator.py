@@ -48,10 +48,12 @@ NODES = 10
 POLL_S = 0.002
 # This pause between kills lets the restarted node rejoin the singleton's queue of candidates.
 SETTLED_S = 3.0
-SERVERS = 5  # nodes that host keyed agents
+# This many nodes host the keyed agents.
+SERVERS = 5
 KEYS = 100_000
 IN_FLIGHT = 64
-BATCH = 1000  # agents that are activated concurrently
+# Before the measurement, the keyed agents are activated in batches of this size.
+BATCH = 1000
 ROUNDS = 5
 PACE_S = 0.002
 GOALS = (
@@ -110,7 +112,7 @@ def measure_killed(job: Job) -> Measured:
 
 
 def _wait_for_start(log: Path, number: int) -> tuple[int, int]:
-    """Wait for the singleton's start with this index, and return the node's number and the start time."""
+    """Wait until the singleton has started ``number + 1`` times, and return the node and the time of that start."""
     deadline = time.monotonic() + RUN_S
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError):

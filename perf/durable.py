@@ -192,7 +192,10 @@ async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job)
 
 @contextmanager
 def _reported(job: Job, messages: int) -> Iterator[None]:
-    """Print the block's CPU time by thread and its messages per commit. ``job.subscribers`` enables cProfile."""
+    """Print each thread's CPU time per message in the ``with`` block, and the messages per journal commit.
+
+    The field ``job.subscribers`` is reused as a flag: a nonzero value also runs the block under cProfile.
+    """
     profile = cProfile.Profile() if job.subscribers else None
     commits, before, process = _commits(), thread_ns(), time.process_time_ns()
     if profile is not None:

@@ -15,7 +15,7 @@ from zmesh.patterns import LazyPirateClient
 ENDPOINT = "tcp://127.0.0.1:5555"
 SERVER = f"""
 import signal, zmq
-signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it without a word
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Exit on Ctrl-C without a traceback.
 socket = zmq.Context().socket(zmq.REP)
 socket.bind({ENDPOINT!r})
 for _ in range(3):

@@ -1,7 +1,7 @@
 """Runs the unmodified queue code in the simulator, which finds the bug in ``HastyQueue`` and none in ``CarefulQueue``.
 
 cd examples/work_queue
-pytest -k HastyQueue         # fails, and says how to see a failure again
+pytest -k HastyQueue         # fails, and prints how to reproduce the failure
 pytest -k CarefulQueue       # passes; with --zmesh-seeds 1000 too
 """
 

@@ -9,9 +9,9 @@ Users hold a ``Handle``, which wraps a driver. A call that waits for a result is
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
     settings.py      ``Pulse``, and the checks of users' arguments
     frames.py        the limits of a message, and how its frames are sent and received
-    codec.py         users' buffers and values as frames
+    codec.py         converts users' buffers and values to and from frames
     handlers.py      users' request handlers, and error replies
-    listeners.py     ipc addresses that are in use, and the connections of revoked clients
+    listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
     connections/     messages in transit, faults of connections, and bounded backlogs
     driver.py        what both drivers share
@@ -21,5 +21,5 @@ Users hold a ``Handle``, which wraps a driver. A call that waits for a result is
     handles.py       the base classes of the objects that users hold
 """
 
-# Pickles of the releases 380d5272 and 24b7f1a7 look for this class here.
+# ``Pulse`` must stay importable from here, because pickles written by releases 380d5272 and 24b7f1a7 use this path.
 from zmesh.patterns.machine.settings import Pulse as Pulse

@@ -17,12 +17,15 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-# While the machine has no deadline, the periodic check only looks for connection faults, so it can run less often.
+# The driver checks its connections this often while the state machine has no deadline. No timeout needs postponing
+# then, so the check only has to find connection faults.
 IDLE_SAMPLE_INTERVAL_S: Final = 1.0
 
 
 class AsyncDriver(Driver[Item], Generic[Item]):
-    """Runs the machine on the event loop. Create the driver anywhere: ``open`` binds it to the running loop.
+    """Runs a pattern's state machine on an asyncio event loop.
+
+    The constructor needs no running loop. ``open`` binds the driver to the loop that calls it.
 
     ZeroMQ's file descriptor is edge-triggered, and any call on a socket can consume the edge. After each call,
     including a send, the driver therefore asks the socket itself whether a message is waiting.
@@ -41,7 +44,8 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._waiting: dict[int, asyncio.Future[Item]] = {}
         self._arrived: asyncio.Queue[DeliverItem[Item] | ReportError] = asyncio.Queue()
         self.lock = asyncio.Lock()  # Serializes calls to a machine that handles one request at a time.
-        # Until ``next`` has been called, errors are also reported to the event loop, so that they are not overlooked.
+        # This records whether ``next`` has ever been called. Until then, nobody may be reading the queued errors, so
+        # they are also reported to the event loop's exception handler.
         self._has_reader = False
         self._read_soon: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -187,7 +191,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._arrived.put_nowait(ReportError(error))
 
     def _readable(self, name: str) -> None:
-        """Receive one message, so that the task that waits for it continues before more are read."""
+        """Receive one message, and schedule reading the rest, so that the task that awaits this message runs first."""
         if self._read_one(name):
             self._read_later(name)
 
@@ -210,7 +214,11 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._process_all()
 
     def _set_timer(self) -> None:
-        """Schedule ``catch_up``. An earlier timer is kept: an early wakeup costs less than a timer per message."""
+        """Schedule ``catch_up`` for the next deadline or connection check.
+
+        If a timer is already set to fire sooner, keep it. Waking up too early is cheaper than replacing the timer after
+        every message.
+        """
         deadline = self._machine.next_deadline()
         if self._has_sampled_socket and deadline is None:
             deadline = self._sampled_at + IDLE_SAMPLE_INTERVAL_S
@@ -278,7 +286,11 @@ Result = TypeVar("Result")
 
 
 async def until_free(is_busy: Callable[[], bool]) -> None:
-    """Yield to the event loop, which needs a few iterations to close the generator of an abandoned ``async for``."""
+    """Yield to the event loop up to three times, while ``is_busy()`` is true.
+
+    After the user breaks out of an ``async for``, the event loop needs a few iterations to close the generator. Until
+    then, the client that owns the generator still looks busy.
+    """
     for _ in range(3):
         if is_busy():
             await asyncio.sleep(0)

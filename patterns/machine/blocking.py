@@ -22,14 +22,15 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
-# A waiting thread checks this often whether another thread needs the sockets.
+# A thread that waits for a message wakes up this often, to check whether another thread needs the sockets.
 MAX_WAIT_S: Final = 0.1
-# After contention for the lock, this shorter interval applies for ``CONTENTION_PERIOD_S``.
+# After two threads have competed for the sockets, this interval replaces ``MAX_WAIT_S`` for ``CONTENTION_PERIOD_S``.
 CONTENDED_WAIT_S: Final = 0.001
 CONTENTION_PERIOD_S: Final = 1.0
 # ``catch_up`` runs at most this often, which is enough to send and answer heartbeats in time.
 CATCH_UP_S: Final = 0.05
-# Read-ahead stops at a message whose last frame is larger than this, because it would save no time.
+# The driver may read small messages in batches, before the user asks for them. A batch ends at a message whose last
+# frame is larger than this, because batching large messages saves no time.
 MAX_READ_AHEAD_BYTES: Final = 4096
 
 
@@ -43,7 +44,8 @@ class _SocketLock:
         self._nesting_depth = 0
         self._waiting_threads: set[int] = set()
         self._contended_until = 0.0
-        # Short sections that never call ``give_way`` use these methods, which are six times faster than ``with``.
+        # Calling these two methods is six times faster than a ``with`` block. They do not record the owner, so use them
+        # only for short critical sections that never call ``give_way``.
         self.try_acquire = partial(self._lock.acquire, False)
         self.release: Callable[[], None] = self._lock.release
 
@@ -63,7 +65,7 @@ class _SocketLock:
         self.release()
 
     def call_before_release(self, method: Callable[[], None]) -> None:
-        """Call a bound method after each use of the sockets, without keeping its object alive."""
+        """Register a bound method to be called just before each release of the lock. The method is held weakly."""
         reference = weakref.WeakMethod(method)
 
         def release() -> None:
@@ -127,7 +129,9 @@ class _IdleSockets:
 
 
 class BlockingDriver(Driver[Item], Generic[Item]):
-    """Runs the machine on the calling thread, only during a method call. Ctrl-C interrupts every method.
+    """Runs a pattern's state machine on the calling thread, so the protocol advances only during a method call.
+
+    Ctrl-C interrupts every method.
 
     The constructor opens the sockets. Calls from several threads are serialized, and signal handlers may only call
     ``stop``. After a fork, the first call opens new sockets, unless one of them is a listening socket.
@@ -150,7 +154,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._open()
 
     def _reset(self) -> None:
-        """Create the state that belongs to the sockets and threads of one process."""
+        """Create the poller, the locks and the other state that a forked child cannot share with its parent."""
         self._poller = zmq.Poller()
         self._wakeup: WakeupDescriptor | None = None
         self._names: dict[Socket, str] = {}
@@ -256,13 +260,14 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
         """Wait for the next item that the machine delivers. Returns None after ``timeout_s``, or after ``stop``.
 
-        ``take`` is called with the item while no other thread uses the machine.
+        The optional callback ``take`` is called with the item before the lock is released, so it may use the machine.
         """
         lock = self._socket_lock
         is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
         if is_current and self._sockets and not self._is_stopped and lock.try_acquire():
             try:
-                if self._arrived:  # This is the fast path: under load, most items have been read ahead.
+                # Fast path: return an item that has already been received, which is the usual case under load.
+                if self._arrived:
                     return self._take_next(take)
             finally:
                 lock.release()
@@ -343,9 +348,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._is_stopped = True
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
-        """Interrupt other threads' calls, perform the effects of ``farewell``, and close the sockets.
+        """Interrupt other threads' calls, and close the sockets.
 
-        This waits up to ``SocketConfig.linger_ms`` for unsent messages.
+        ``farewell`` is a method of the machine that returns its last messages, such as a worker's DISCONNECT. They are
+        sent first. Closing waits up to ``SocketConfig.linger_ms`` for unsent messages.
         """
         if not self.is_open and self._is_inherited:
             self._is_inherited = False
@@ -409,7 +415,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             message = self._receive(source, NOBLOCK)
 
     def _poll(self, wait_ms: int) -> None:
-        """Receive one message per socket, so that a waiting call can return before more are read."""
+        """Poll the sockets, and receive one message from each that is readable.
+
+        Further messages are left for the next call, so that a user who waits for the first message gets it sooner.
+        """
         if self._more_to_read:
             for unfinished in list(self._more_to_read):
                 if not self._read_all(unfinished):

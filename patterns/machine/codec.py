@@ -52,7 +52,7 @@ class FrameCodec:
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
         """Convert a call's arguments to frames. Raises ``UsageError`` if they cannot be sent.
 
-        With ``copy``, the caller may change the buffers afterwards.
+        With ``copy``, writable buffers are copied, so the caller may change them afterwards.
         """
         limit_bytes = self.limit_bytes
         for frame in arguments:
@@ -163,7 +163,8 @@ class ValueCodec(FrameCodec):
     def _validate_array(self, array: Any) -> Any:
         """Convert the array to the expected type.
 
-        Converting copies the data. It is skipped if a trial with an empty slice shows that the dtype already matches.
+        Converting copies the data, so first convert only an empty slice. If that leaves the dtype unchanged, the array
+        already has the expected type, and is returned as it is.
         """
         if self._kind is Any:
             return array

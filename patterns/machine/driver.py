@@ -41,8 +41,10 @@ P = ParamSpec("P")
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 # After this many messages from one socket, the driver serves other sockets and deadlines.
 MESSAGES_PER_BATCH: Final = 1000
-MAX_RECEIVE_ALL_S: Final = 1.0  # This is long enough to read a full backlog of small messages.
-LOG_AGAIN_S: Final = 60.0  # Warnings are rate-limited, so that a peer cannot flood the log.
+# ``receive_all`` stops after this long, which is enough to read a full backlog of small messages.
+MAX_RECEIVE_ALL_S: Final = 1.0
+# Each kind of warning is logged at most this often, so that a peer cannot flood the log.
+LOG_AGAIN_S: Final = 60.0
 # A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
 RECENT_S: Final = 60.0
 # The driver checks this often for messages in transit and for connection faults.
@@ -53,7 +55,7 @@ CLOSED: Final = "this client or server was closed while the call was in progress
 
 
 class Driver(ABC, Generic[Item]):
-    """Runs a machine on ZeroMQ sockets.
+    """Runs a pattern's state machine on ZeroMQ sockets.
 
     ``owner`` is the public class name for error messages. A given ``context`` is never terminated by the driver.
 
@@ -80,7 +82,8 @@ class Driver(ABC, Generic[Item]):
         self._has_sampled_socket = False
         self._sampled_at = 0.0
         self._unlogged_oversized = 0
-        # The next timeout error mentions the last oversized message. This holds its time and its error text.
+        # This holds the time and the error text of the last message that was dropped as too large. That message may
+        # have been a reply, so the next timeout error mentions it.
         self._last_too_long: tuple[float, str] | None = None
         self._log_at = -math.inf
         self._log_overflow_at = -math.inf
@@ -188,7 +191,7 @@ class Driver(ABC, Generic[Item]):
 
     @property
     def _can_reopen(self) -> bool:
-        """Whether a forked child can reopen the sockets. Listening endpoints remain with the parent."""
+        """Whether this is a forked child that may open its own sockets. It cannot bind the parent's endpoints."""
         return self._is_inherited and not any(config.bind for config in self._configs.values())
 
     def _not_open(self, advice: str) -> UsageError:
@@ -224,7 +227,9 @@ class Driver(ABC, Generic[Item]):
             raise
         self._is_inherited = False
         self._sampled_at = self._now()
-        while self._abandoned_tickets:  # The effects are discarded, because they concern the parent's connections.
+        # Cancel the calls that were in progress at the fork. The returned effects are discarded, because they concern
+        # the parent's connections.
+        while self._abandoned_tickets:
             self._machine.cancel(self._now(), self._abandoned_tickets.pop())
         self.perform(self._machine.start(self._now()))
 
@@ -290,12 +295,18 @@ class Driver(ABC, Generic[Item]):
         return True
 
     def _read_one(self, name: str) -> bool:
-        """Receive one message, or return False. Polling first would cost an extra system call per message."""
+        """Receive one message without blocking, and return whether there was one.
+
+        The socket is not polled first, because that would cost an extra system call per message.
+        """
         source = self._sockets.get(name)
         return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
 
     def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
-        """Pass the next message to the machine and return it: empty if it was dropped, None if none is waiting."""
+        """Receive the next message, pass it to the machine, and return its frames.
+
+        Returns None if no message is waiting, and an empty tuple in place of a message that was dropped.
+        """
         try:
             message = source.receive(flags)
         except zmq.Again:

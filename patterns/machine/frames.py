@@ -45,9 +45,9 @@ def is_buffer(given: Any) -> bool:
 def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
     """Convert any buffer to a frame, in C order. Raises ``UsageError`` if it is invalid or exceeds ``limit_bytes``.
 
-    For a large array or memoryview the result is a flat memoryview of the same memory, which machines pass on like
-    bytes. With ``copy``, that applies only to read-only memory. Other buffers are always copied: a view would keep
-    their owner from resizing or closing them for as long as ZeroMQ holds it.
+    A large array or memoryview is not copied: the result is a flat memoryview of its memory, which state machines treat
+    like bytes. With ``copy``, only read-only memory is shared in this way. Other buffers, such as a bytearray, are
+    always copied, because the user could not resize or close them while ZeroMQ holds a view.
     """
     if type(given) is bytes and len(given) <= limit_bytes:
         return given
@@ -101,7 +101,10 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
 
 
 def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
-    """Return a function that sends a multipart message without blocking, or raises ``ZMQError`` on the first frame."""
+    """Return a function that sends a multipart message without blocking.
+
+    If the message cannot be queued, the function raises ``ZMQError`` before it has sent any frame.
+    """
     send: Callable[..., object] = super(zmq.Socket, socket).send
 
     def send_message(frames: Frames) -> None:

@@ -1,8 +1,10 @@
 """Users' request handlers, and how their failures reach the client (docs/patterns/errors.md).
 
-None of the Guide's protocols has an error message. So an error travels as an ordinary reply, which every queue, broker
-and proxy passes on, and only to a client that can tell it from a result. Such a client says so in its return address,
-the one part of a request that all of these protocols carry to the worker unchanged.
+The ZeroMQ Guide's protocols have no error message. An error is therefore sent as an ordinary reply with a marker, which
+every queue, broker and proxy forwards.
+
+A client that does not know the marker would mistake the error for a result, so clients must opt in. They do so with a
+prefix in their return address, because all of these protocols pass that address to the worker unchanged.
 """
 
 from __future__ import annotations
@@ -24,8 +26,9 @@ logger = logging.getLogger("zmesh.patterns")
 ACCEPTS_ERRORS: Final = b"zmesh1:"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
 MAX_ERROR_BYTES: Final = 4096  # An exception's text is truncated to this size, as in the mesh.
-# These exceptions fail only one request of a blocking ``serve``. That call cannot be cancelled, so a ``CancelledError``
-# can only come from asyncio code inside the handler.
+# If a handler raises one of these exceptions, a blocking ``serve`` fails the request and keeps serving.
+# ``CancelledError`` is included because a blocking call cannot be cancelled, so the error must come from asyncio code
+# inside the handler.
 BLOCKING_FAILURES: Final = (Exception, asyncio.CancelledError)
 
 
@@ -58,7 +61,8 @@ def error_in(body: Frames) -> HandlerFailed | None:
 def is_failure(error: BaseException) -> bool:
     """Whether the error fails only one request. Ctrl-C, ``sys.exit`` and cancellation end ``serve`` instead."""
     if isinstance(error, asyncio.CancelledError):
-        return not is_cancelled()  # The handler may have awaited another task that was cancelled.
+        # If the current task was not cancelled, the error comes from a cancelled task that the handler awaited.
+        return not is_cancelled()
     return isinstance(error, Exception)
 
 

@@ -23,7 +23,10 @@ class Handle(ABC, Generic[Item]):
 
 
 class BlockingHandle(Handle[Item]):
-    """The base class of blocking pattern objects. It is open once created, and calls from threads are serialized."""
+    """The base class of blocking pattern objects.
+
+    The constructor opens the sockets. Calls from several threads run one at a time.
+    """
 
     _driver: BlockingDriver[Item]
 
@@ -45,7 +48,10 @@ class StoppableHandle(BlockingHandle[Item]):
     """A blocking pattern object with a long-running method, which ``stop`` ends."""
 
     def stop(self) -> None:
-        """Make the waiting or serving method return after the current request. Safe in threads and signal handlers."""
+        """Make a call such as ``run``, ``serve`` or ``receive`` return, once any current request is finished.
+
+        You may call this from any thread, or from a signal handler.
+        """
         self._driver.stop()
 
 
@@ -66,7 +72,7 @@ class PollableHandle(StoppableHandle[Item]):
 
 
 class BlockingService(PollableHandle[Item]):
-    """A service that runs while its ``run`` method does. The asyncio version runs during its ``async with`` block."""
+    """A blocking service, such as a broker or a proxy, that handles messages while its ``run`` method is running."""
 
     def run(self, for_s: float | None = None) -> None:
         """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed. With 0, do not wait."""

@@ -18,7 +18,8 @@ from zmesh.base.process.portability import open_descriptors, socket_at
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"
-LOCK_WAIT_S: Final = 1.0  # The wait is bounded, because another program may never unlock the directory.
+# Wait at most this long for the lock on an ipc socket's directory, because another program may never release it.
+LOCK_WAIT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.005
 MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 
@@ -26,18 +27,20 @@ MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 # -- ipc addresses -----------------------------------------------------------------------------------------------------
 
 
-# The socket files that this process has created. ZeroMQ closes sockets in the background, so one that was just closed
-# may still accept connections.
+# This maps each socket file that this process has created to its ZeroMQ socket, so that a closed socket's path can be
+# reused at once. A test connection would be misleading: ZeroMQ closes sockets in the background, so a socket that was
+# just closed may still accept connections.
 _own_files: Final[dict[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = {}
 _lock = threading.Lock()
 
 
 @contextlib.contextmanager
 def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
-    """Guard a ``with`` block that binds ``endpoint``. Raises ``AddressInUse`` and ``ConfigurationError``.
+    """Check that an ipc ``endpoint`` is free, and lock its directory while the ``with`` block binds it.
 
-    libzmq deletes whatever is at the path of an ipc endpoint. That is right only for the socket file of a server that
-    has gone, and for an empty placeholder such as ``tempfile`` creates.
+    When it binds, libzmq deletes whatever is at the path. That is safe only for a dead server's socket file, or for an
+    empty placeholder such as ``tempfile`` creates. Raises ``AddressInUse`` if a server is listening at the path, and
+    ``ConfigurationError`` for any other file.
     """
     path = endpoint.removeprefix(IPC)
     if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not hasattr(socket, "AF_UNIX"):
@@ -119,7 +122,7 @@ _authenticating: Final[weakref.WeakKeyDictionary[zmq.Socket[Any], list[str]]] = 
 
 
 def register_listener(listener: zmq.Socket[Any]) -> None:
-    """Remember where a socket has just bound, if it authenticates its clients."""
+    """Record a socket's newly bound endpoint for ``disconnect_clients``, if the socket authenticates its clients."""
     if listener.get(zmq.MECHANISM) != zmq.NULL:
         with _lock:
             _authenticating.setdefault(listener, []).append(listener.get_string(zmq.LAST_ENDPOINT))

@@ -48,7 +48,10 @@ class DeliverItem(Struct, Generic[Item], frozen=True):
 
 
 class ReportError(NamedTuple):
-    """An effect that raises ``error`` in the waiting call whose id is ``ticket``, or in the driver's ``next`` for 0."""
+    """An effect that raises ``error`` in the waiting call whose id is ``ticket``.
+
+    With ticket 0, the driver's ``next`` method raises the error instead.
+    """
 
     error: NetworkError
     ticket: int = 0
@@ -67,7 +70,7 @@ class Progress(NamedTuple):
     peer: bytes = b""
 
 
-# Each socket of a blocking driver buffers at most this much between two calls.
+# While the user is not calling a blocking driver, each socket buffers at most this many bytes of incoming messages.
 BACKLOG_BYTES: Final = 32 * 1024 * 1024
 
 
@@ -77,9 +80,10 @@ class PatternMachine(Generic[Item]):
     A machine refers to its sockets by their names in ``SocketConfigs``. Effects are performed in order.
     """
 
-    # This counts invalid or unexpected messages. A peer that sends nothing else uses the wrong protocol.
+    # This counts invalid or unexpected messages. If a peer sends only such messages, the driver reports that the peer
+    # uses the wrong protocol.
     refused = 0
-    # A blocking driver may pass this many small messages to ``receive`` before the user takes an item.
+    # A blocking driver may receive this many small messages in one batch, before it returns an item to the user.
     read_ahead = 1
     # If true, the user wants only the newest messages, so an overflow is not logged.
     skips_messages = False
@@ -93,10 +97,14 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Postpone the deadlines that depend on a large message, which is still in transit on a slow link."""
+        """Handle a report that a large message is still in transit, by postponing the timeouts that it could cause."""
 
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
-        """Map a ROUTER's peers to whether each needs ``progress`` reports now. None disables per-peer metering."""
+        """Tell the driver which peers of a ROUTER socket to watch for large messages in transit.
+
+        Returns a map from each peer's routing id to whether ``progress`` should be called for that peer now, or None if
+        the socket's peers are never watched.
+        """
         return None
 
     def has_unread(self) -> bool:
@@ -116,7 +124,7 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
-        """Handle the cancellation of a call. Ticket 0 stands for the caller of the driver's ``next``."""
+        """Handle the cancellation of the call whose id is ``ticket``. A call to the driver's ``next`` has the id 0."""
         return ()
 
     def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:

@@ -24,16 +24,18 @@ from zmesh.patterns.machine.settings import endpoints_of, topics_of
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
-# To protect memory, ZeroMQ disconnects a peer whose frame exceeds the limit by this factor, or by ``MAX_EXCESS_BYTES``.
-# ZeroMQ does not report the reason, not even to a monitor.
+# A frame above ``max_frame_bytes`` is normally received, logged and dropped. To protect memory, ZeroMQ disconnects the
+# peer instead if the frame exceeds the limit by this factor, or by ``MAX_EXCESS_BYTES``. This second limit is higher
+# because ZeroMQ never reports why it disconnected.
 CUT_OFF_FACTOR: Final = 64
 MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 
 # This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to their values.
 Options = Mapping[int, int | bytes]
 
-# With a bounded receive queue, ZMTP heartbeats let a peer abort the process (libzmq #3937). These options therefore
-# enable no heartbeats, and leave the receive queue unbounded. connections/backlog.py limits the memory instead.
+# These options leave the receive queue unbounded, and ZeroMQ's own (ZMTP) heartbeats disabled. Combining a bounded
+# queue with those heartbeats lets a peer abort the process (libzmq #3937). connections/backlog.py limits the memory
+# instead.
 _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
@@ -99,7 +101,7 @@ class SocketConfig:
         if self.kind in (zmq.SUB, zmq.XSUB):
             # Remove the send limit, or libzmq would drop the subscriptions that exceed it on a new connection.
             options[zmq.SNDHWM] = 0
-            # With backoff, a waiting subscriber would miss the first seconds of a publisher that starts later.
+            # Reconnect without backoff, or a subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
         if self.accepts_errors:
@@ -152,7 +154,8 @@ def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
 def prefers_ipv4(endpoint: str) -> bool:
     """Whether the endpoint names a host or an interface that has an IPv4 address. This may block on DNS.
 
-    If the name also has an IPv6 address, libzmq would choose that, but plain ZeroMQ peers use only IPv4 by default.
+    The caller disables IPv6 for such an endpoint. Otherwise libzmq would prefer the name's IPv6 address, and miss plain
+    ZeroMQ peers, which use only IPv4 by default.
     """
     host = re.fullmatch(r"tcp://(?:.*;)?([^;:]*[^;:\d.*][^;:]*):[^:]+", endpoint)
     if host is None:
@@ -190,7 +193,7 @@ def _attach(attach: object, endpoint: str) -> None:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:
-            # The constant comes from ``zmq``, because the ``errno`` module's value differs on Windows.
+            # The comparison uses ``zmq.EADDRINUSE``, because ``errno.EADDRINUSE`` has a different value on Windows.
             raise _in_use(endpoint) from None
         reason = f"{zmq.strerror(error.errno or 0)}. Use an endpoint such as 'tcp://127.0.0.1:5555'"
         raise ConfigurationError(f"cannot use the endpoint {endpoint!r}: {reason}") from None

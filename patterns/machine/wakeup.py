@@ -19,11 +19,12 @@ _NOTHING: Final = ((), math.inf)
 
 
 class WakeupDescriptor:
-    """One level-triggered descriptor for several ZeroMQ sockets and a deadline.
+    """A level-triggered file descriptor that becomes readable when a ZeroMQ socket signals or a deadline passes.
 
-    ZeroMQ's own descriptors are edge-triggered, and change when a pattern reconnects. A thread therefore waits for
-    them, without using the sockets, and writes a byte to a socket pair. Bytes in the other direction tell the thread
-    that it must wait for something else.
+    ZeroMQ's own descriptors are edge-triggered, and change when a pattern reconnects. The user therefore gets one end
+    of a socket pair instead. A background thread polls ZeroMQ's descriptors, without using the sockets, and writes a
+    byte to the pair to wake the user. A byte in the other direction tells the thread that the descriptors or the
+    deadline have changed.
     """
 
     def __init__(self) -> None:

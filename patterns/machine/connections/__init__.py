@@ -2,6 +2,6 @@
 
 pattern_socket.py  ``PatternSocket``: one socket of a driver, with the three parts below
 traffic.py         detects a large message in transit, so that a slow link does not look like a dead peer
-monitor.py         the last fault of each connection, for timeouts and for the log
-backlog.py         bounds what arrives between two calls of a blocking driver
+monitor.py         records the last fault of each connection, for timeout errors and for the log
+backlog.py         limits the memory of messages that arrive while the user is not calling a blocking driver
 """

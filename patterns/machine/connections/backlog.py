@@ -1,8 +1,8 @@
-"""Limits the memory of messages that arrive between two calls of a blocking driver.
+"""Limits the memory of messages that arrive while the user's program is not calling a blocking driver.
 
-ZeroMQ's own bound, a finite ``RCVHWM``, lets a peer abort the process (libzmq #3937), and counts messages instead of
-bytes. So ZeroMQ's queues are unbounded, and one thread per process empties them into backlogs that have a limit. That
-thread only receives. It sends no heartbeats, so peers can still detect a program that hangs.
+ZeroMQ's receive limit, ``RCVHWM``, is unsuitable: it counts messages instead of bytes, and exposes a bug by which a
+peer can abort the process (libzmq #3937). ZeroMQ's queues are therefore unbounded, and one thread per process empties
+them into backlogs that have a size limit. That thread sends no heartbeats, so peers can still detect a hung program.
 """
 
 from __future__ import annotations

@@ -43,7 +43,8 @@ class ConnectionFault(enum.Enum):
 
 
 # A fault is logged after this many occurrences without a valid message in between. Faults that are not listed are never
-# logged, because peers may start late or restart. A restart can also interrupt one handshake.
+# logged, because they are normal when a peer starts late or restarts. A restart can also interrupt a handshake, so a
+# closed handshake is logged only if it repeats.
 _LOG_AFTER: Final = {
     ConnectionFault.HANDSHAKE_CLOSED: 3,
     ConnectionFault.SERVER_KEY: 3,
@@ -85,7 +86,8 @@ class _Phase(enum.Enum):
     CONNECTING = enum.auto()
     HANDSHAKING = enum.auto()
     ESTABLISHED = enum.auto()
-    FAILED = enum.auto()  # The cause is recorded, so follow-up events are ignored.
+    # The connection has failed, and the cause is recorded. Further events about the same failure are ignored.
+    FAILED = enum.auto()
 
 
 class EndpointStatus:
@@ -140,7 +142,10 @@ class EndpointStatus:
         self.is_verified = False
 
     def check_established(self) -> None:
-        """Before the socket closes, record an unfinished connection attempt as a fault, unless a fault is known."""
+        """Record a fault if the connection attempt is still unfinished. Call this before closing the socket.
+
+        A fault that is already recorded is kept.
+        """
         if self.fault is None and self._phase is _Phase.CONNECTING:
             self.fault = ConnectionFault.NO_RESPONSE
         elif self.fault is None and self._phase is _Phase.HANDSHAKING:
@@ -158,7 +163,7 @@ class EndpointStatus:
             logger.warning("%s cannot use %s: %s", self._owner, self.endpoint, fault.value)
 
 
-# A context gets at most one monitor per this many sockets of its socket limit. Each monitor uses two sockets, so
+# A context's socket limit, divided by this number, is the maximum number of monitors. Each monitor uses two sockets, so
 # monitors take at most a quarter of the limit.
 SOCKETS_PER_MONITOR: Final = 8
 
@@ -216,7 +221,10 @@ class SocketMonitor:
 
 
 def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatus | None:
-    """Find the status of the endpoint that a monitor event refers to, possibly by its resolved IP address."""
+    """Return the status of the endpoint at a monitor event's ``address``, or None without a unique match.
+
+    The event may name an IP address where the user gave a host name, so the last resort is to match by port.
+    """
     if len(statuses) == 1:
         return statuses[0]
     matches = [status for status in statuses if status.endpoint == address.replace("[::ffff:", "").replace("]:", ":")]

@@ -128,7 +128,8 @@ class PatternSocket:
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
         self.read_events()
         samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
-        # Complete messages do not count as progress: the machine has already seen them, and may have rejected them.
+        # If a complete message has arrived since the last sample, report no received bytes. The state machine has
+        # already seen that message, and a message that it rejected must not postpone its timeouts.
         received_bytes = 0 if self._has_message_since_sample else sum(received for received, _ in samples)
         sent_bytes = sum(sent for _, sent in samples)
         self._has_message_since_sample = False
@@ -138,11 +139,11 @@ class PatternSocket:
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 
     def is_readable(self) -> bool:
-        """Whether a message is waiting. If not, ZeroMQ's descriptor signals the next one."""
+        """Whether a message is waiting. If none is, ZeroMQ's file descriptor will signal the next message."""
         return bool(self._backlog or int(self.socket.get(EVENTS)) & POLLIN)
 
     def drain(self) -> bool:
-        """Move waiting messages to the backlog, which ``receive`` reads first. Returns False if it is empty."""
+        """Move waiting messages to the backlog, and return whether the backlog has any. ``receive`` reads it first."""
         self.read_events()
         if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
             return False

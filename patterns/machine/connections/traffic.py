@@ -1,8 +1,8 @@
 """Detects a message in transit, from the kernel's byte counters of ZeroMQ's TCP connections.
 
-ZeroMQ delivers only whole messages, and heartbeats wait behind them. To a machine, a message that takes seconds on a
-slow link therefore looks like silence. The counters show that its bytes are still moving, with any peer and without
-a change to any protocol.
+ZeroMQ delivers only whole messages, and heartbeats queue behind them. While a large message crosses a slow link, the
+state machine therefore receives nothing, and could declare the peer dead. The kernel's counters show that bytes are
+still moving. This works with any peer, and needs no change to any protocol.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import zmq
 from zmesh.base.process.portability import TcpCounters, tcp_counters
 from zmesh.patterns.machine.protocol import Progress
 
-# Less traffic than this between two samples is only heartbeats or a handshake. A full TCP segment is larger.
+# A large message is assumed to be in transit if at least this many bytes move between two samples. The threshold is
+# above the size of heartbeats and handshakes, and below that of a full TCP segment.
 MIN_PROGRESS_BYTES: Final = 1024
 _SRCFD: Final = int(zmq.SRCFD)
 
@@ -37,7 +38,8 @@ class TrafficMeter:
         last = self._last
         self._last = counters
         received = counters.received_bytes - last.received_bytes
-        # An empty send queue means that the link keeps up, so no outgoing message is delayed.
+        # Count sent bytes only if data was waiting in the kernel's send queue at either sample. Otherwise the link
+        # keeps up, and no outgoing message is delayed.
         sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
         return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
 
@@ -58,7 +60,7 @@ class TrafficMeter:
 
 
 class PeerMeters:
-    """Measures the traffic of each peer of a ROUTER, whose file descriptor is found in its messages' metadata."""
+    """Measures the traffic of each peer of a ROUTER. A peer's file descriptor comes from its messages' metadata."""
 
     def __init__(self) -> None:
         # This maps the routing id of each peer that has sent a message since the last sample to its file descriptor.
@@ -67,7 +69,10 @@ class PeerMeters:
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}
 
     def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
-        """Return a receive function that records each peer's descriptor. ``rest`` reads the frames after the id."""
+        """Return a function that receives a message from ``router``, and records the sender's file descriptor.
+
+        The function reads the routing id itself, and calls ``rest`` to read the remaining frames.
+        """
         receive = super(zmq.Socket, router).recv
         seen = self._seen
 
@@ -83,7 +88,11 @@ class PeerMeters:
         return receive_message
 
     def sample(self, name: str, peers: Mapping[bytes, bool]) -> Iterator[Progress]:
-        """Yield the progress on socket ``name`` of the ``peers`` that map to True. Forget peers that are not listed."""
+        """Yield the progress of large messages to and from each peer of the socket called ``name``.
+
+        ``peers`` maps each routing id to whether that peer should be measured now. The meters of peers that are missing
+        from ``peers`` are discarded.
+        """
         for routing_id, descriptor in self._seen.items():
             known = self._meters.get(descriptor)
             if descriptor >= 0 and (known is None or known[0] != routing_id):
