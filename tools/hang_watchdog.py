@@ -4,7 +4,8 @@ A signal handler raises an exception in that code. This works wherever Ctrl-C do
 in regular expressions. It does not work in C code that ignores signals, nor while another thread holds the GIL.
 
 Unless the user has set the timeout, slow code is *spared* (not interrupted) for as long as its call or job can still
-succeed. The control thread has to renew that decision regularly, so code that holds the GIL is not spared.
+succeed. The control thread grants that extra time in increments of a few seconds. Code that holds the GIL also stalls
+the control thread, and so gets no further time.
 """
 
 from __future__ import annotations
@@ -117,7 +118,10 @@ class HangWatchdog:
         self._enforce(blocked_s)
 
     def _spare(self, innermost: FrameType | None) -> float:
-        """Return the time until which the blocking code may continue: 0 after its deadline, infinity in a debugger."""
+        """Return the time until which the blocking code may continue without being interrupted.
+
+        The result is 0 if its call or job has run out of time, and infinity if the code is paused in a debugger.
+        """
         now = time.monotonic()
         deadline = self._ticked_at + self._fallback_limit_s
         for frame, _ in walk_stack(innermost):
@@ -159,6 +163,6 @@ class HangWatchdog:
 
 
 def _exec_without_timer(execute: Callable[..., None], *args: object, **kwargs: object) -> None:
-    """Stop the timer before ``exec``. It would outlive its signal handler, and so kill the new program."""
+    """Stop the watchdog's timer before ``exec``. The new program would inherit it, and be killed by its signal."""
     signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     execute(*args, **kwargs)

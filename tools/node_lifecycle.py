@@ -1,7 +1,8 @@
 """Startup and shutdown of the user's code in ``zmesh-node``, with or without worker processes.
 
-The order is: lifespans, the ``start()`` of served objects, and only then the announcement of all agents. At shutdown it
-is: the grace period, ``stop()``, and the rest of the lifespans. The network is joined for all of that time.
+At startup, the node enters the lifespans, calls ``start()`` on the served objects, and only then announces its agents.
+At shutdown, it lets running work finish, calls ``stop()``, and exits the lifespans. The node is a member of the mesh
+for all of that time.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.node")
 
-# This limits each object's ``stop()``, and the shutdown code of each lifespan.
+# Each object's ``stop()``, and the shutdown code of each lifespan, is cancelled after this time.
 STOP_TIMEOUT_S: Final = 10.0
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
@@ -48,7 +49,7 @@ async def running(
 
 
 async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
-    """Give running calls and jobs the grace period, unless a second signal ends it."""
+    """Let running calls and jobs finish, until the grace period ends or a second stop signal arrives."""
     # The import is deferred, so that ``zmesh-node --help`` does not load the library.
     from zmesh.node.network import node_of
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # The node's own events are logged with this source name.
 NODE: Final = "zmesh.node"
-# This is the default level of ``logging``. The node's own events are shown from INFO up.
+# Without ``--log-level``, Python's ``logging`` uses this level, but the node's own events are shown from INFO up.
 DEFAULT_LEVEL: Final = "warning"
 # A report's lines may begin with one of these markers. In the log, the level replaces the marker.
 MARKERS: Final = ("+ ", "- ", "? ", "! ")

@@ -1,9 +1,9 @@
 """The *store node* ``MACHINE/store``: a child process of ``zmesh-node --agent`` that runs the machine's Raft replica.
 
-Threads that compute, a C call that holds the GIL, and a handler that blocks the event loop all stall a replica in the
-same process, and with it every job and lock of the machine. The store node runs no user code, and the other nodes leave
-the replica to it because of its name (``zmesh/state/strong/placement.py``). A supervisor of ``--workers`` needs no
-store node, because it runs no user code itself.
+User code can stall a Raft replica in the same process, by blocking the event loop or by holding the GIL. Every job and
+lock of the machine then stalls too. The store node avoids this because it runs no user code. The machine's other nodes
+recognize it by its name, and let it run the replica (``zmesh/state/strong/placement.py``). With ``--workers``, no store
+node is needed, because the supervisor runs no user code either.
 
 The child reads its settings from standard input, and writes its incidents to standard output.
 """
@@ -53,9 +53,9 @@ FORWARDED: Final = ("strong_", "corrupt_", "repaired_", "internal_")
 
 
 class StoreProcess:
-    """Starts the store node when this node runs a replica, and restarts it with backoff.
+    """Manages the store node, a child process that takes over this node's Raft replica.
 
-    Whenever the store node is not running, this node runs the replica itself.
+    The child is restarted with backoff if it exits. While it is not running, this node runs the replica itself.
     """
 
     def __init__(self, network: AgentNetwork, report: Callable[[Incident], None]) -> None:
@@ -105,8 +105,8 @@ class StoreProcess:
             return False
         records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
         if self._name in records or any(record.replicas is None for record in records.values()):
-            # Either a store node already exists, or some node runs an older version that cannot handle a moving
-            # replica.
+            # Either a store node already exists, or some node runs an older version of zmesh, which does not support
+            # moving a replica to another process.
             return False
         return is_expected or bool(records[self._network.node_id].replicas)
 

@@ -1,7 +1,8 @@
 """Ends the subprocesses of the user's code when their worker or node ends, however it ends. This needs Linux.
 
-The process marks itself, and all its descendants inherit the mark, even in a new session or with an empty environment.
-A *guard* process waits until its pipe to the marked process closes, and then ends whatever still has the mark.
+The worker or node *marks* itself by setting an unused resource limit to a random number. All its descendants inherit
+that number, even in a new session or with an empty environment. A *guard* process holds a pipe to the worker or node.
+When the pipe closes, the guard ends every process that has the mark.
 """
 
 from __future__ import annotations

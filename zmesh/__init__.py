@@ -49,7 +49,8 @@ elif _sys.platform == "win32":
 
     _refuse_other_modules()
 else:
-    # Clients use these names and those of ``zmesh.errors``. Loading them must not import the code of a node.
+    # This maps modules to the public names that clients use. These names, and the exceptions, are imported directly
+    # from their modules, because importing ``zmesh.api`` would load all the code of a node.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
         "zmesh.base.model": "AgentMessage AgentNode Capability Choice ConsistencyLevel DistributedState Encoding "

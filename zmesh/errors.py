@@ -122,7 +122,10 @@ class InvalidArguments(UsageError):
     def __init__(self, *args: object, is_of_call: bool = False) -> None:
         super().__init__(*args)
         self.is_of_call = is_of_call
-        """Internal. Whether a nested call raised the error. A handler that lets such an error escape has failed."""
+        """Internal. Whether the error came from a call that the handler made to another function.
+
+        If the handler does not catch such an error, that counts as its own failure, and not as a rejected request.
+        """
 
     @property
     def path(self) -> str:
@@ -171,7 +174,7 @@ class RequestTimeout(PeerError):
     agent_id: int | None = None
     """The agent that received the request and did not answer, if there was one."""
     waited_s: float | None = None
-    """How long the agent had the request. If no agent got it, this is how long it waited for a concurrency slot."""
+    """How many seconds the request waited for the agent's answer, or for a concurrency slot if it reached no agent."""
 
 
 class MinorityPartition(PeerError):
@@ -270,7 +273,7 @@ class Refused(PeerError):
 
 
 class MessageRefused(MessageFailed, Refused):
-    """The mesh's policy does not allow the message, so the receiver rejected it. The text has the missing right."""
+    """The receiver rejected a message because of the mesh's policy. The error's text names the missing permission."""
 
     def __str__(self) -> str:
         return self.error or super().__str__()

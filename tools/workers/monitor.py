@@ -32,14 +32,15 @@ from zmesh.tools.workers.process import WorkerProcess
 INTERRUPT_TIMEOUT_S: Final = 2.0
 # Before a worker is killed, its jobs are released in the store. That may delay the kill by at most this time.
 EVICTION_TIMEOUT_S: Final = 5.0
-# A stopping worker that is unresponsive this long after its grace period counts as hung. Its jobs are then released
-# before the shutdown watchdog ends the process.
+# During shutdown, a worker counts as hung if it is unresponsive this long after the end of its grace period. That
+# leaves time to release its jobs before the shutdown watchdog ends the process.
 LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
-# A thread with this many wakeups during a sample is waiting for the GIL. Such a thread wakes every 5 ms, so it reaches
-# the threshold even on a loaded machine.
+# A thread that wakes this often during a measurement is assumed to be waiting for the GIL. Such a thread wakes every 5
+# ms, so it reaches the threshold even on a loaded machine.
 GIL_WAKEUPS: Final = 10
-# A thread with this many CPU ticks per sample is computing. Waiting for the GIL takes only about one tick.
+# A thread that uses this many CPU ticks within ``CPU_SAMPLE_S`` counts as busy. A thread that only waits for the GIL
+# uses about one tick.
 COMPUTING_TICKS: Final = 4
 # A thread whose innermost frame is in one of these files has released the GIL.
 WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py", "/subprocess.py")
@@ -116,7 +117,10 @@ class HangMonitor:
         return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
 
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
-        """Signal each thread in turn, and return the stack dumps. A dump labels the signalled one "Current thread"."""
+        """Make each thread in turn dump all stacks, and return the dumps.
+
+        In each dump, the thread that received the signal is labelled "Current thread".
+        """
         file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
         for thread in threads:

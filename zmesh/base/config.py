@@ -31,7 +31,7 @@ DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
 # This file in the home directory names the mesh that was joined last.
 JOINED_LAST = ".joined"
-# The directory of a mesh that was replaced by another mesh has this marker in its name.
+# When another mesh replaces a mesh, the old directory is renamed to include this marker.
 ASIDE = ".aside-"
 KIB = 1024
 MIB = 1024 * KIB
@@ -66,9 +66,9 @@ def _unless_set(value: T) -> T:
 class Timings(Struct, frozen=True):
     """Custom timeouts for ``NetworkConfig.timings``, in seconds. The defaults are those of the preset ``lan``.
 
-    The first three fields apply to meshes of up to 32 nodes. Larger meshes use the ``lan`` timeouts for large meshes,
-    even with preset="wan", or your three values where those are longer. A frozen process whose machine still answers
-    also gets the ``lan`` timeout, or ``dead_after_s`` if that is longer.
+    The first three fields apply to meshes of up to 32 nodes. A larger mesh uses your values or the large-mesh values of
+    ``lan``, whichever are longer, even with preset="wan". If a process is frozen but its machine still answers, it is
+    declared dead after 8 s, or after ``dead_after_s`` if that is longer.
 
     A ``heartbeat_interval_s`` above 1 s multiplies all timeouts of the control plane, such as those of handshakes, by
     that factor. This suits many nodes on few CPUs (docs/reference/networking.md).
@@ -126,7 +126,10 @@ class NetworkConfig:
     home: Path = field(default=_unless_set(DEFAULT_HOME))
     """The directory for keys, certificates and data."""
     listen: str | None = _unless_set(None)
-    """The first of up to ten ports, as "tcp://HOST:PORT". None means all interfaces, and free ports from 7650."""
+    """The address to listen on, as "tcp://HOST:PORT". The node uses up to ten consecutive ports from PORT.
+
+    None means all interfaces, and the first free ports from 7650.
+    """
     advertise: tuple[str, ...] = _unless_set(())
     """Addresses to announce instead of the machine's own: "HOST", or a "HOST:PORT" forwarded to the first port."""
     bootstrap: tuple[str, ...] = _unless_set(())
@@ -194,7 +197,8 @@ class NetworkConfig:
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
     """Internal. The names of the fields that came from environment variables or the settings file.
 
-    Several nodes may read the same values, so a node name or port from there is not binding.
+    Several nodes on one machine may read the same values. So if a node name or port from these sources is already in
+    use, the node picks another one instead of failing.
     """
 
     def __post_init__(self) -> None:
@@ -225,10 +229,10 @@ class NetworkConfig:
 
     @property
     def mesh_name(self) -> str:
-        """The mesh's directory in the home directory: the configured one, else the last one joined, else the only one.
+        """The name of the mesh to use: the configured mesh, else the last one joined, else the only one in ``home``.
 
-        It is "default" if there is none. With several meshes of which none was joined, it is "default" if that exists;
-        otherwise this raises ``ConfigurationError``.
+        Otherwise the name is "default". Raises ``ConfigurationError`` if ``home`` has several meshes to choose from,
+        and none of them is named "default".
         """
         if self.mesh is not None:
             return self.mesh
@@ -365,7 +369,8 @@ class MembershipSettings(Struct, frozen=True):
     # These timings apply in larger meshes, where each node watches about eight others.
     wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)
     near_size: int = 32
-    # In a large mesh, this many of a member's monitors must agree to remove it, so that two faulty nodes cannot.
+    # In a large mesh, a member is removed only if this many of the nodes that monitor it agree. Two faulty nodes alone
+    # therefore cannot remove a healthy member.
     quorum: int = 3
     # To remove a member, this fraction of the monitors that answer must agree that it has failed.
     agreement: float = 0.75
@@ -377,24 +382,25 @@ class MembershipSettings(Struct, frozen=True):
     ask_wait_s: float = 0.8
     # The view leader delays a membership change by at most this time while other suspects are still undecided.
     hold_s: float = 2.5
-    # Suspects with lossy links are not urgent, so the view leader waits this long to remove them in one batch.
+    # Removing a node that only loses some packets is not urgent. So the view leader waits this long, and then removes
+    # all such nodes in one batch.
     lossy_hold_s: float = 5.0
-    # Each backup view leader waits this long for the leader before it, and then decides in its place.
+    # Backup view leaders are ranked. Each waits this long for the leader ahead of it to decide, and then takes over.
     takeover_s: float = 1.0
     # Joins, leaves and updates are collected for this long, so that one membership change contains several of them.
     batch_s: float = 0.05
     # ``batch_s`` grows up to this limit while the membership of a large mesh changes rapidly.
     batch_max_s: float = 3.0
-    # A burst of joins is held until no further join has arrived for this long.
+    # When many nodes join at once, they are admitted together after no further node has arrived for this long.
     join_quiet_s: float = 0.5
     # The protocol's other timeouts are multiplied by this factor, which comes from ``timeout_scale_of``.
     timeout_scale: float = 1.0
     proposal_retry_s: float = 2.0
-    # A node repeats its hello at this interval until a member admits it.
+    # A joining node repeats its hello message at this interval until a member admits it.
     hello_interval_s: float = 1.0
     # A node tries to reach a removed member at this interval, which is halved in large meshes.
     reunion_interval_s: float = 4.0
-    # A node that was removed individually must stay reachable for this long before it is readmitted.
+    # In a large mesh, a node that was removed repeatedly or for packet loss waits at least this long to rejoin.
     steady_s: float = 30.0
     forget_after_s: float = 600.0
 
@@ -449,7 +455,10 @@ _SCALED_FIELDS = (
 
 
 def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
-    """Adapt a preset to custom timings: no timeout of a large mesh is shorter than the user's for a small one."""
+    """Adapt a preset to custom timings.
+
+    The user's heartbeat timings are meant for small meshes, but also serve as lower bounds for large meshes.
+    """
     wide = HeartbeatTimings(
         interval_s=max(settings.wide.interval_s, timings.heartbeat_interval_s),
         suspect_after_s=max(settings.wide.suspect_after_s, timings.suspect_after_s),
@@ -794,8 +803,8 @@ def _is_ipv4(host: str) -> bool:
 # -- settings in variables and files -----------------------------------------------------------------------------------
 #
 # A setting called ``log_level`` has the flag ``--log-level``, the variable ``ZMESH_LOG_LEVEL``, and the key
-# ``log_level`` in a TOML file. Programs read the settings that ``NetworkConfig`` has; the commands have more. One file
-# can hold all of them.
+# ``log_level`` in a TOML file. ``NetworkConfig`` reads only the settings that match its fields. The commands ``zmesh``
+# and ``zmesh-node`` have additional settings, which can be in the same file.
 
 # Integer settings are limited to this many digits, because SQLite and MessagePack store signed 64-bit integers.
 MAX_DIGITS = 18

@@ -1,6 +1,6 @@
 """Per-minute statistics of functions: what one node records, and the sums for a mesh.
 
-Nothing here does I/O or sets a timer. ``node/admin/history.py`` carries the records from each node to the sums.
+Nothing here does I/O or sets a timer. ``node/admin/history.py`` collects each node's records for ``HistoryTotals``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MINUTE_MS: Final = 60_000
 KEPT_MINUTES: Final = 60
 MAX_SERIES: Final = 1000  # A function has one series for its calls, and one for its jobs.
 QUEUE_SAMPLE_S: Final = 1.0  # A busy function's mailbox is sampled at this interval.
-# Histogram buckets from 10 us to two days. Their midpoints are within 10 % of every duration in them.
+# The histogram's buckets cover 10 us to two days. A bucket's midpoint is within 10 % of every duration in it.
 BUCKET_RATIO: Final = 2**0.25
 BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(137))
 
@@ -72,7 +72,8 @@ class MinuteRecord(Struct, array_like=True):
     errors: _Count = 0
     queue_peak: _Count = 0
     queue_last: _Count = 0
-    revision: _Count = 0  # Revisions order the changes to all records of a node.
+    # A changed record gets the node's next revision number, so that readers can ask for only the newer records.
+    revision: _Count = 0
 
 
 # -- one node ----------------------------------------------------------------------------------------------------------
@@ -81,8 +82,8 @@ class MinuteRecord(Struct, array_like=True):
 class SeriesRecorder:
     """Records the calls or the job attempts of one function on one node.
 
-    ``record`` runs for every call, so it only increments a bucket. Everything else is in ``_refresh``, which runs once
-    per second while there is work, and for the first change after the records were read.
+    ``record`` runs for every call, so it only increments a histogram bucket. ``_refresh`` does the slower work, such as
+    starting a new minute. It runs once per second under load, and on the first change after each read.
     """
 
     def __init__(self, key: SeriesKey, owner: HistoryRecorder) -> None:
@@ -182,7 +183,10 @@ class HistoryRecorder:
         return next(self._revisions)
 
     def changes(self, after: int) -> list[MinuteRecord]:
-        """Return the records changed since revision ``after``. Copy or encode them at once, then call ``mark_read``."""
+        """Return the records that have changed since revision ``after``.
+
+        The records keep changing in place, so copy or encode them at once. Then call ``mark_read``.
+        """
         changed = [record for series in self._series.values() for record in series.records if record.revision > after]
         return sorted(changed, key=lambda record: record.revision)
 

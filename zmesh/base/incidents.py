@@ -28,174 +28,324 @@ class IncidentKind(enum.StrEnum):
     """The kinds of incidents that zmesh reports. Compare ``Incident.kind`` to them with ``==``."""
 
     # Finding other nodes
-    NOBODY_ANSWERED = "nobody_answered"  # No node answered at the given addresses while this node joined.
-    NOBODY_FOUND = "nobody_found"  # No node answers at the remembered addresses of members.
-    SEED_UNANSWERED = "seed_unanswered"  # A bootstrap address does not answer, and is being retried.
-    DISCOVERY_FAILED = "discovery_failed"  # A discovery method does not work.
-    NOT_ADVERTISED = "not_advertised"  # An advertised, forwarded port leads to another program instead of this node.
-    UNUSABLE_ADDRESS = "unusable_address"  # This node is configured to announce an address that others cannot reach.
-    ADDRESSES_UNREADABLE = "addresses_unreadable"  # The file with the addresses of members cannot be read.
-    ADDRESSES_NOT_STORED = "addresses_not_stored"  # The file with the addresses of members cannot be written.
-    OTHER_MESH = "other_mesh"  # Another mesh is nearby, or a peer sent a CA decision or a policy of another mesh.
-    FOREIGN_MESH = "foreign_mesh"  # The program at an address is not a node of this mesh.
+    NOBODY_ANSWERED = "nobody_answered"
+    """No node answered at the given addresses while this node joined."""
+    NOBODY_FOUND = "nobody_found"
+    """No node answers at the remembered addresses of members."""
+    SEED_UNANSWERED = "seed_unanswered"
+    """A bootstrap address does not answer, and is being retried."""
+    DISCOVERY_FAILED = "discovery_failed"
+    """A discovery method does not work."""
+    NOT_ADVERTISED = "not_advertised"
+    """An advertised, forwarded port leads to another program instead of this node."""
+    UNUSABLE_ADDRESS = "unusable_address"
+    """This node is configured to announce an address that others cannot reach."""
+    ADDRESSES_UNREADABLE = "addresses_unreadable"
+    """The file with the addresses of members cannot be read."""
+    ADDRESSES_NOT_STORED = "addresses_not_stored"
+    """The file with the addresses of members cannot be written."""
+    OTHER_MESH = "other_mesh"
+    """Another mesh is nearby, or a peer sent a CA decision or a policy of another mesh."""
+    FOREIGN_MESH = "foreign_mesh"
+    """The program at an address is not a node of this mesh."""
 
     # Connections
-    ONE_SIDED = "one_sided"  # A peer reaches this node, but this node cannot reach the peer.
-    NOT_DIALLED = "not_dialled"  # This node reaches a peer, but the peer has no path back, not even through a relay.
-    NO_PATH = "no_path"  # A member and this node cannot connect, neither directly nor through a relay.
-    RELAY_FULL = "relay_full"  # This node cannot relay for more nodes or connections.
-    LINK_STALLED = "link_stalled"  # A peer sends heartbeats, but acknowledges no message.
-    GROUPS_STALLED = "groups_stalled"  # A peer sends heartbeats, but what it publishes to groups does not arrive.
-    CANNOT_CONNECT = "cannot_connect"  # A data connection to a peer cannot be opened at the moment.
-    NO_MORE_FILES = "no_more_files"  # The process has reached its limit of open files.
-    NO_UNIX_SOCKET = "no_unix_socket"  # Nodes of this machine must reach this one over TCP.
-    NO_TLS = "no_tls"  # This node has no certificate for TLS, and gets messages over ZeroMQ.
-    REFUSED_BY_PEER = "refused_by_peer"  # Another node refused this one.
-    REFUSED_KEY = "refused_key"  # A client's key has no certificate, or the client expects another server key.
-    REFUSED_CERTIFICATE = "refused_certificate"  # A peer's certificate is not valid in this mesh.
-    REFUSED_MECHANISM = "refused_mechanism"  # A client uses ZeroMQ without CURVE.
-    REFUSED_DOMAIN = "refused_domain"  # A client connected to a socket that is not one of zmesh's.
-    REFUSED_INTRODUCTION = "refused_introduction"  # This node rejected another node's handshake.
-    REFUSED_UNIX_CONNECTION = "refused_unix_connection"  # A process of this machine did not prove that it is a member.
-    REFUSED_TLS_CONNECTION = "refused_tls_connection"  # A client of the TLS port did not prove that it is a member.
-    REFUSED_RELAY_CONNECTION = "refused_relay_connection"  # A client of the relay's port failed to authenticate.
-    MALFORMED_HANDSHAKE = "malformed_handshake"  # A client does not use ZeroMQ.
-    ABANDONED_HANDSHAKE = "abandoned_handshake"  # A client hung up during the handshake.
-    SILENT_CONNECTION = "silent_connection"  # A client connected and sent nothing.
-    UNKNOWN_SENDER = "unknown_sender"  # A control frame came from a node that is not admitted.
+    ONE_SIDED = "one_sided"
+    """A peer reaches this node, but this node cannot reach the peer."""
+    NOT_DIALLED = "not_dialled"
+    """This node reaches a peer, but the peer has no path back, not even through a relay."""
+    NO_PATH = "no_path"
+    """A member and this node cannot connect, neither directly nor through a relay."""
+    RELAY_FULL = "relay_full"
+    """This node cannot relay for more nodes or connections."""
+    LINK_STALLED = "link_stalled"
+    """A peer sends heartbeats, but acknowledges no message."""
+    GROUPS_STALLED = "groups_stalled"
+    """A peer sends heartbeats, but what it publishes to groups does not arrive."""
+    CANNOT_CONNECT = "cannot_connect"
+    """A data connection to a peer cannot be opened at the moment."""
+    NO_MORE_FILES = "no_more_files"
+    """The process has reached its limit of open files."""
+    NO_UNIX_SOCKET = "no_unix_socket"
+    """Nodes of this machine must reach this node over TCP, because it has no Unix socket."""
+    NO_TLS = "no_tls"
+    """This node has no certificate for TLS, and gets messages over ZeroMQ."""
+    REFUSED_BY_PEER = "refused_by_peer"
+    """Another node refused this node."""
+    REFUSED_KEY = "refused_key"
+    """A client's key has no certificate, or the client expects another server key."""
+    REFUSED_CERTIFICATE = "refused_certificate"
+    """A peer's certificate is not valid in this mesh."""
+    REFUSED_MECHANISM = "refused_mechanism"
+    """A client uses ZeroMQ without CURVE."""
+    REFUSED_DOMAIN = "refused_domain"
+    """A client connected to a socket that is not one of zmesh's."""
+    REFUSED_INTRODUCTION = "refused_introduction"
+    """This node rejected another node's handshake."""
+    REFUSED_UNIX_CONNECTION = "refused_unix_connection"
+    """A process of this machine did not prove that it is a member."""
+    REFUSED_TLS_CONNECTION = "refused_tls_connection"
+    """A client of the TLS port did not prove that it is a member."""
+    REFUSED_RELAY_CONNECTION = "refused_relay_connection"
+    """A client of the relay's port failed to authenticate."""
+    MALFORMED_HANDSHAKE = "malformed_handshake"
+    """A client does not use ZeroMQ."""
+    ABANDONED_HANDSHAKE = "abandoned_handshake"
+    """A client hung up during the handshake."""
+    SILENT_CONNECTION = "silent_connection"
+    """A client connected and sent nothing."""
+    UNKNOWN_SENDER = "unknown_sender"
+    """A control frame came from a node that is not admitted."""
 
     # Members, certificates and the policy
-    DUPLICATE_NAME = "duplicate_name"  # Two running nodes have the same name.
-    SUPERSEDED = "superseded"  # The mesh knows a newer process with this node's name.
-    RENUMBERED = "renumbered"  # This node raised its incarnation number, because the mesh remembered a higher one.
-    RENUMBERING_FAILED = "renumbering_failed"  # This node needs a higher incarnation number, but cannot store it.
-    RECORD_TOO_LARGE = "record_too_large"  # The list of this node's agents is too large to announce.
-    VIEW_TOO_LARGE = "view_too_large"  # A membership update does not fit into a control frame.
-    WRONG_CLOCK = "wrong_clock"  # The clocks of two machines differ by minutes.
-    ENROLMENT_FAILED = "enrolment_failed"  # A machine with a join string could not be admitted.
-    CERTIFICATE_EXPIRES = "certificate_expires"  # This machine's certificate expires soon, or has expired.
-    EXPIRED_CERTIFICATE = "expired_certificate"  # A peer's certificate has expired, so the peer is refused.
-    RENEWAL_FAILED = "renewal_failed"  # This node's certificate could not be renewed.
-    RENEWAL_REFUSED = "renewal_refused"  # This node did not renew the certificate of another machine.
-    UNUSABLE_CERTIFICATE = "unusable_certificate"  # The gateway cannot use its changed certificate file.
-    REVOKED = "revoked"  # A node was revoked.
-    REINSTATED = "reinstated"  # A revoked node may join again.
-    INVENTORY_NOT_STORED = "inventory_not_stored"  # The list of the mesh's machines could not be written to disk.
-    RULINGS_NOT_STORED = "rulings_not_stored"  # Revocations could not be written to the disk.
-    POLICY_NOT_UNDERSTOOD = "policy_not_understood"  # A new policy needs a newer zmesh, so the old policy applies.
-    PAUSED_BY_POLICY = "paused_by_policy"  # A watch or subscription is paused, because the policy forbids it.
+    DUPLICATE_NAME = "duplicate_name"
+    """Two running nodes have the same name."""
+    SUPERSEDED = "superseded"
+    """The mesh knows a newer process with this node's name."""
+    RENUMBERED = "renumbered"
+    """This node raised its incarnation number, because the mesh remembered a higher one."""
+    RENUMBERING_FAILED = "renumbering_failed"
+    """This node needs a higher incarnation number, but cannot store it."""
+    RECORD_TOO_LARGE = "record_too_large"
+    """The list of this node's agents is too large to announce."""
+    VIEW_TOO_LARGE = "view_too_large"
+    """A membership update does not fit into a control frame."""
+    WRONG_CLOCK = "wrong_clock"
+    """The clocks of two machines differ by minutes."""
+    ENROLMENT_FAILED = "enrolment_failed"
+    """A machine with a join string could not be admitted."""
+    CERTIFICATE_EXPIRES = "certificate_expires"
+    """This machine's certificate expires soon, or has expired."""
+    EXPIRED_CERTIFICATE = "expired_certificate"
+    """A peer's certificate has expired, so the peer is refused."""
+    RENEWAL_FAILED = "renewal_failed"
+    """This node's certificate could not be renewed."""
+    RENEWAL_REFUSED = "renewal_refused"
+    """This node did not renew the certificate of another machine."""
+    UNUSABLE_CERTIFICATE = "unusable_certificate"
+    """The gateway cannot use its changed certificate file."""
+    REVOKED = "revoked"
+    """A node was revoked."""
+    REINSTATED = "reinstated"
+    """A revoked node may join again."""
+    INVENTORY_NOT_STORED = "inventory_not_stored"
+    """The list of the mesh's machines could not be written to disk."""
+    RULINGS_NOT_STORED = "rulings_not_stored"
+    """Revocations could not be written to the disk."""
+    POLICY_NOT_UNDERSTOOD = "policy_not_understood"
+    """A new policy needs a newer zmesh, so the old policy applies."""
+    PAUSED_BY_POLICY = "paused_by_policy"
+    """A watch or subscription is paused, because the policy forbids it."""
 
     # The audit log
-    AUDIT_FAILED = "audit_failed"  # The audit log cannot be written.
-    AUDIT_RESTORED = "audit_restored"  # The audit log can be written again after a failure.
-    AUDIT_CHANGED = "audit_changed"  # A peer has countersigned entries that differ from this node's audit log.
-    AUDIT_REWOUND = "audit_rewound"  # A peer's audit log no longer has what this node has countersigned.
+    AUDIT_FAILED = "audit_failed"
+    """The audit log cannot be written."""
+    AUDIT_RESTORED = "audit_restored"
+    """The audit log can be written again after a failure."""
+    AUDIT_CHANGED = "audit_changed"
+    """A peer has countersigned entries that differ from this node's audit log."""
+    AUDIT_REWOUND = "audit_rewound"
+    """A peer's audit log has lost entries that this node has countersigned."""
 
     # Agents, messages and work
-    BLOCKED = "blocked"  # The event loop was blocked for seconds, or for a large share of the time.
-    AGENT_FAILING = "agent_failing"  # An agent's handler often raises an exception or times out.
-    STOOD_STILL = "stood_still"  # The whole process was stalled for several seconds.
-    BUSY_TOO_LONG = "busy_too_long"  # A node was unresponsive for so long that others may have taken over its jobs.
-    OVERLOADED = "overloaded"  # The CPUs are overloaded, so this node detects failures later.
-    INTERNAL_ERROR = "internal_error"  # A background task failed because of a bug in zmesh.
-    SHARED_AGENT_ID = "shared_agent_id"  # Two nodes have an agent with the same id.
-    LAGGING_SUBSCRIBER = "lagging_subscriber"  # A peer cannot keep up with this node's group messages.
-    LAGGING_AGENT = "lagging_agent"  # An agent of this node is not consuming its group messages or broadcasts.
-    HANDLERS_STUCK = "handlers_stuck"  # Messages are waiting, because all of an agent's concurrent handlers hang.
-    TOO_MANY_GROUPS = "too_many_groups"  # A peer publishes to more groups than this node can follow.
-    DEAD_LETTER = "dead_letter"  # The handler of a durable message has failed too often.
-    DEAD_LETTER_DROPPED = "dead_letter_dropped"  # The oldest dead letters were deleted because of the limit.
-    INBOX_FULL = "inbox_full"  # The inbox for durable messages has reached its size limit.
-    JOURNAL_FAILED = "journal_failed"  # The file with durable messages cannot be used.
-    MESSAGES_ELSEWHERE = "messages_elsewhere"  # Durable messages wait in the journal of a node that does not run.
-    MESSAGES_WAITING = "messages_waiting"  # Durable messages are waiting for an agent that is offline.
-    WORK_FAILED = "work_failed"  # A singleton or periodic work has raised an error.
-    WORK_GOES_ON = "work_goes_on"  # Cancelled work is still running, so it may run on two nodes at once.
-    WORK_PUT_OFF = "work_put_off"  # A singleton or periodic task backs off, because processes died while running it.
-    WORK_WAITS = "work_waits"  # A singleton or periodic work cannot run, because the Raft store cannot be used.
-    RUN_OVERDUE = "run_overdue"  # A run of periodic work has not ended, so the next run is skipped.
-    LEASE_LOST = "lease_lost"  # This node has lost the lease of a lock, an election or its work.
-    SLOW_LEASE = "slow_lease"  # The Raft store renews leases slowly, so a take-over of work would take longer.
-    INTERVAL_DIFFERS = "interval_differs"  # Two nodes registered the same periodic task with different intervals.
-    SHARED_WORK_NAME = "shared_work_name"  # Two nodes registered periodic tasks of the same name from different files.
-    RUNS_LEFT_OUT = "runs_left_out"  # Runs of periodic work were skipped.
-    JOBS_WAITING = "jobs_waiting"  # No worker can run a job that this node waits for, or this node may not run jobs.
-    JOBS_STALLED = "jobs_stalled"  # This node cannot store a step, a result or a claim of a job, and tries again.
-    JOBS_BLOCKED = "jobs_blocked"  # The code of a job has diverged from its history, so it waits for an operator.
-    JOBS_UNDECODABLE = "jobs_undecodable"  # No worker's code accepts the arguments of a job, so it waits.
-    QUEUE_FULL = "queue_full"  # A function's job queue has reached 80% of the size at which it refuses jobs.
-    QUEUE_STALLED = "queue_stalled"  # Jobs are queued behind others that make no progress.
-    SCHEDULE_OVERDUE = "schedule_overdue"  # A scheduled run waits for the previous run, or for room in the queue.
-    CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"  # Jobs have waited long for the key that another job holds.
-    JOB_STEPS_UNUSED = "job_steps_unused"  # A job has resumed without some recorded steps, so work may be done twice.
-    KEYED_FAILED = "keyed_failed"  # The factory, handler or ``stop()`` of a keyed agent has raised an error.
-    KEYED_HUNG = "keyed_hung"  # The handler or the ``stop()`` of a keyed agent did not end in time.
-    KEYED_HELD_UP = "keyed_held_up"  # A keyed agent is too busy to be moved to another node.
-    KEYED_CIRCLE = "keyed_circle"  # Keyed agents are deadlocked, because they call each other in a cycle.
-    ACTOR_STATE_LARGE = "actor_state_large"  # The state of an actor is close to its size limit.
-    WORKER_CRASH_LOOP = "worker_crash_loop"  # A worker process of ``zmesh-node --workers`` keeps exiting.
-    WORKER_RESTART_FAILED = "worker_restart_failed"  # New code failed to start, so the old workers keep serving.
+    BLOCKED = "blocked"
+    """The event loop was blocked for seconds, or for a large share of the time."""
+    AGENT_FAILING = "agent_failing"
+    """An agent's handler often raises an exception or times out."""
+    STOOD_STILL = "stood_still"
+    """The whole process was stalled for several seconds."""
+    BUSY_TOO_LONG = "busy_too_long"
+    """A node was unresponsive for so long that others may have taken over its jobs."""
+    OVERLOADED = "overloaded"
+    """The CPUs are overloaded, so this node detects failures later."""
+    INTERNAL_ERROR = "internal_error"
+    """A background task failed because of a bug in zmesh."""
+    SHARED_AGENT_ID = "shared_agent_id"
+    """Two nodes have an agent with the same id."""
+    LAGGING_SUBSCRIBER = "lagging_subscriber"
+    """A peer cannot keep up with this node's group messages."""
+    LAGGING_AGENT = "lagging_agent"
+    """An agent of this node is not consuming its group messages or broadcasts."""
+    HANDLERS_STUCK = "handlers_stuck"
+    """Messages are waiting, because all of an agent's concurrent handlers hang."""
+    TOO_MANY_GROUPS = "too_many_groups"
+    """A peer publishes to more groups than this node can follow."""
+    DEAD_LETTER = "dead_letter"
+    """The handler of a durable message has failed too often."""
+    DEAD_LETTER_DROPPED = "dead_letter_dropped"
+    """The oldest dead letters were deleted because of the limit."""
+    INBOX_FULL = "inbox_full"
+    """The inbox for durable messages has reached its size limit."""
+    JOURNAL_FAILED = "journal_failed"
+    """The file with durable messages cannot be used."""
+    MESSAGES_ELSEWHERE = "messages_elsewhere"
+    """Durable messages wait in the journal of a node that is not running."""
+    MESSAGES_WAITING = "messages_waiting"
+    """Durable messages are waiting for an agent that is offline."""
+    WORK_FAILED = "work_failed"
+    """A singleton or periodic work has raised an error."""
+    WORK_GOES_ON = "work_goes_on"
+    """Cancelled work is still running, so it may run on two nodes at once."""
+    WORK_PUT_OFF = "work_put_off"
+    """A singleton or periodic task backs off, because processes died while running it."""
+    WORK_WAITS = "work_waits"
+    """A singleton or periodic work cannot run, because the Raft store cannot be used."""
+    RUN_OVERDUE = "run_overdue"
+    """A run of periodic work has not ended, so the next run is skipped."""
+    LEASE_LOST = "lease_lost"
+    """This node has lost the lease of a lock, an election or its work."""
+    SLOW_LEASE = "slow_lease"
+    """The Raft store renews leases slowly, so failover to another node would take longer."""
+    INTERVAL_DIFFERS = "interval_differs"
+    """Two nodes registered the same periodic task with different intervals."""
+    SHARED_WORK_NAME = "shared_work_name"
+    """Two nodes registered periodic tasks of the same name from different files."""
+    RUNS_LEFT_OUT = "runs_left_out"
+    """Runs of periodic work were skipped."""
+    JOBS_WAITING = "jobs_waiting"
+    """No worker can run a job that this node waits for, or this node may not run jobs."""
+    JOBS_STALLED = "jobs_stalled"
+    """This node cannot store a step, a result or a claim of a job, and tries again."""
+    JOBS_BLOCKED = "jobs_blocked"
+    """The code of a job has diverged from its history, so the job waits for an operator."""
+    JOBS_UNDECODABLE = "jobs_undecodable"
+    """No worker's code accepts the arguments of a job, so the job waits."""
+    QUEUE_FULL = "queue_full"
+    """A function's job queue has reached 80% of the size at which it refuses jobs."""
+    QUEUE_STALLED = "queue_stalled"
+    """Jobs are queued behind others that make no progress."""
+    SCHEDULE_OVERDUE = "schedule_overdue"
+    """A scheduled run waits for the previous run, or for room in the queue."""
+    CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"
+    """Jobs have waited a long time for a concurrency key that another job holds."""
+    JOB_STEPS_UNUSED = "job_steps_unused"
+    """A job has resumed without some recorded steps, so work may be done twice."""
+    KEYED_FAILED = "keyed_failed"
+    """The factory, handler or ``stop()`` of a keyed agent has raised an error."""
+    KEYED_HUNG = "keyed_hung"
+    """The handler or the ``stop()`` of a keyed agent did not end in time."""
+    KEYED_HELD_UP = "keyed_held_up"
+    """A keyed agent is too busy to be moved to another node."""
+    KEYED_CIRCLE = "keyed_circle"
+    """Keyed agents are deadlocked, because they call each other in a cycle."""
+    ACTOR_STATE_LARGE = "actor_state_large"
+    """The state of an actor is close to its size limit."""
+    WORKER_CRASH_LOOP = "worker_crash_loop"
+    """A worker process of ``zmesh-node --workers`` keeps exiting."""
+    WORKER_RESTART_FAILED = "worker_restart_failed"
+    """New code failed to start, so the old workers keep serving."""
 
     # Shared state
-    STATE_NOT_STORED = "state_not_stored"  # Shared state cannot be written to the disk.
-    STATE_MOVE_STALLED = "state_move_stalled"  # Shared values cannot move, because their previous replicas are down.
-    FORBIDDEN_STATE_KEPT = "forbidden_state_kept"  # The disk still has shared values that the node may not read.
-    CLOCK_SKEW = "clock_skew"  # A write has a time far ahead of this node's clock.
-    DISK_SET_BACK = "disk_set_back"  # This node's disk was rolled back: it lacks its own writes that peers have.
-    STORE_FULL = "store_full"  # The Raft store or etcd has reached 80% of the size at which it refuses new work.
-    STRONG_FAILED = "strong_failed"  # This node cannot keep its copy of the Raft store.
-    STRONG_DAMAGED = "strong_damaged"  # This node's Raft replica is damaged, lost or outdated, so it does not vote.
-    STRONG_STORE_ABSENT = "strong_store_absent"  # The Raft store cannot be used from this node.
-    STRONG_VOTERS_DIFFER = "strong_voters_differ"  # Nodes ask for different numbers of voters.
-    STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # No node that holds the Raft store can be reached.
-    STRONG_STORE_DIFFERS = "strong_store_differs"  # A peer uses another Raft store than this node.
+    STATE_NOT_STORED = "state_not_stored"
+    """Shared state cannot be written to the disk."""
+    STATE_MOVE_STALLED = "state_move_stalled"
+    """Shared values cannot move, because their previous replicas are down."""
+    FORBIDDEN_STATE_KEPT = "forbidden_state_kept"
+    """The disk still has shared values that the node may not read."""
+    CLOCK_SKEW = "clock_skew"
+    """A write has a time far ahead of this node's clock."""
+    DISK_SET_BACK = "disk_set_back"
+    """This node's disk was rolled back: peers have writes from this node that the disk lacks."""
+    STORE_FULL = "store_full"
+    """The Raft store or etcd has reached 80% of the size at which it refuses new work."""
+    STRONG_FAILED = "strong_failed"
+    """This node cannot keep its copy of the Raft store."""
+    STRONG_DAMAGED = "strong_damaged"
+    """This node's Raft replica is damaged, lost or outdated, so it does not vote."""
+    STRONG_STORE_ABSENT = "strong_store_absent"
+    """The Raft store cannot be used from this node."""
+    STRONG_VOTERS_DIFFER = "strong_voters_differ"
+    """Nodes ask for different numbers of voters."""
+    STRONG_FOUNDER_ABSENT = "strong_founder_absent"
+    """No node that holds the Raft store can be reached."""
+    STRONG_STORE_DIFFERS = "strong_store_differs"
+    """A peer uses another Raft store than this node."""
 
     # The disk
-    DISK_FULL = "disk_full"  # The disk of the home directory has no room for new data.
+    DISK_FULL = "disk_full"
+    """The disk of the home directory has no room for new data."""
 
     # Damaged files: the causes of ``JournalLoss``
-    CORRUPT_MESSAGE = "corrupt_message"  # A stored message fails its checksum, and is moved to the table ``damaged``.
-    CORRUPT_ATTEMPTS = "corrupt_attempts"  # A count of attempts fails its checksum, and starts again at 0.
-    CORRUPT_MEMBERS = "corrupt_members"  # A durable group's stored member list is damaged, and is fetched again.
-    CORRUPT_JOURNAL = "corrupt_journal"  # A whole file was unreadable, and was renamed.
-    CORRUPT_SHARD = "corrupt_shard"  # A shard of shared state was damaged, and is restored from its replicas.
-    CORRUPT_LOG = "corrupt_log"  # The Raft log was damaged, so the node does not vote until it is readmitted.
-    REPAIRED_STREAM = "repaired_stream"  # A stream's damaged sequence number was restored from its second copy.
-    REPAIRED_HARD_STATE = "repaired_hard_state"  # A damaged Raft term and vote were restored from their second copy.
+    CORRUPT_MESSAGE = "corrupt_message"
+    """A stored message fails its checksum, and is moved to the table ``damaged``."""
+    CORRUPT_ATTEMPTS = "corrupt_attempts"
+    """A count of attempts fails its checksum, and starts again at 0."""
+    CORRUPT_MEMBERS = "corrupt_members"
+    """A durable group's stored member list is damaged, and is fetched again."""
+    CORRUPT_JOURNAL = "corrupt_journal"
+    """A whole file was unreadable, and was renamed."""
+    CORRUPT_SHARD = "corrupt_shard"
+    """A shard of shared state was damaged, and is restored from its replicas."""
+    CORRUPT_LOG = "corrupt_log"
+    """The Raft log was damaged, so the node does not vote until it is readmitted."""
+    REPAIRED_STREAM = "repaired_stream"
+    """A stream's damaged sequence number was restored from its second copy."""
+    REPAIRED_HARD_STATE = "repaired_hard_state"
+    """A damaged Raft term and vote were restored from their second copy."""
 
     # A peer broke the wire specification: the reasons of ``ProtocolViolation``
-    WRONG_VERSION = "wrong_version"  # A peer uses another version of the protocol.
-    OVERSIZE_FRAME = "oversize_frame"  # A control frame is larger than allowed.
-    OVERSIZE_MESSAGE = "oversize_message"  # A message is larger than this node accepts.
-    CHUNK_OUT_OF_ORDER = "chunk_out_of_order"  # A part of a large message does not follow the previous part.
-    OVERLAPPING_FRAME = "overlapping_frame"  # A frame has both old and new records.
-    OVERDRAWN_STREAM = "overdrawn_stream"  # A peer sent more stream items than flow control allows.
-    IMPOSSIBLE_ACK = "impossible_ack"  # A peer acknowledged records that were not sent, or a part of a frame.
-    IMPOSSIBLE_KEPT = "impossible_kept"  # A peer claims to have stored durable messages that were not sent.
-    IMPOSSIBLE_MATCH = "impossible_match"  # A replica claims a longer log than the leader has.
-    TOO_MANY_WATCHES = "too_many_watches"  # A peer watches more strong keys than allowed.
-    NO_STRONG_STORE = "no_strong_store"  # A peer asked this node for a Raft store that it does not hold.
-    FORGED_BROADCAST = "forged_broadcast"  # A broadcast has no valid signature of its origin.
-    FORGED_POLICY = "forged_policy"  # A policy has a false signature.
-    FORGED_RECORD = "forged_record"  # A node announced a record of another node, or of another incarnation.
-    FORGED_RULING = "forged_ruling"  # A CA decision, such as a revocation, has no valid signature.
-    MALFORMED_FRAME = "malformed_frame"  # A frame cannot be decoded, or is unexpected.
-    MALFORMED_NOTE = "malformed_note"  # A control message between nodes cannot be decoded.
-    MALFORMED_POST = "malformed_post"  # A durable message cannot be decoded.
-    MALFORMED_TREE = "malformed_tree"  # A message of the broadcast trees is invalid.
-    MALFORMED_POLICY = "malformed_policy"  # A signed policy cannot be decoded.
-    MALFORMED_RULING = "malformed_ruling"  # A CA decision, such as a revocation, is malformed.
-    MALFORMED_STATE = "malformed_state"  # A message about shared state names an unknown service.
-    MALFORMED_CAUSES = "malformed_causes"  # The history of causal writes cannot be decoded.
-    MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"  # A message between replicas of shared state is invalid.
-    MALFORMED_STRONG = "malformed_strong"  # A request to the Raft store, or its answer, is invalid.
-    MALFORMED_RAFT = "malformed_raft"  # A message between replicas of the Raft store is invalid.
-    MALFORMED_CONFIGURATION = "malformed_configuration"  # A list of the Raft store's voters cannot be decoded.
+    WRONG_VERSION = "wrong_version"
+    """A peer uses another version of the protocol."""
+    OVERSIZE_FRAME = "oversize_frame"
+    """A control frame is larger than allowed."""
+    OVERSIZE_MESSAGE = "oversize_message"
+    """A message is larger than this node accepts."""
+    CHUNK_OUT_OF_ORDER = "chunk_out_of_order"
+    """A part of a large message does not follow the previous part."""
+    OVERLAPPING_FRAME = "overlapping_frame"
+    """A frame has both old and new records."""
+    OVERDRAWN_STREAM = "overdrawn_stream"
+    """A peer sent more stream items than flow control allows."""
+    IMPOSSIBLE_ACK = "impossible_ack"
+    """A peer acknowledged records that were not sent, or a part of a frame."""
+    IMPOSSIBLE_KEPT = "impossible_kept"
+    """A peer claims to have stored durable messages that were not sent."""
+    IMPOSSIBLE_MATCH = "impossible_match"
+    """A replica claims a longer log than the leader has."""
+    TOO_MANY_WATCHES = "too_many_watches"
+    """A peer watches more strong keys than allowed."""
+    NO_STRONG_STORE = "no_strong_store"
+    """A peer asked this node for a Raft store that it does not hold."""
+    FORGED_BROADCAST = "forged_broadcast"
+    """A broadcast has no valid signature of its origin."""
+    FORGED_POLICY = "forged_policy"
+    """A policy has an invalid signature."""
+    FORGED_RECORD = "forged_record"
+    """A node announced a record of another node, or of another incarnation."""
+    FORGED_RULING = "forged_ruling"
+    """A CA decision, such as a revocation, has no valid signature."""
+    MALFORMED_FRAME = "malformed_frame"
+    """A frame cannot be decoded, or is unexpected."""
+    MALFORMED_NOTE = "malformed_note"
+    """A control message between nodes cannot be decoded."""
+    MALFORMED_POST = "malformed_post"
+    """A durable message cannot be decoded."""
+    MALFORMED_TREE = "malformed_tree"
+    """A message of the broadcast trees is invalid."""
+    MALFORMED_POLICY = "malformed_policy"
+    """A signed policy cannot be decoded."""
+    MALFORMED_RULING = "malformed_ruling"
+    """A CA decision, such as a revocation, is malformed."""
+    MALFORMED_STATE = "malformed_state"
+    """A message about shared state names an unknown service."""
+    MALFORMED_CAUSES = "malformed_causes"
+    """The history of causal writes cannot be decoded."""
+    MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"
+    """A message between replicas of shared state is invalid."""
+    MALFORMED_STRONG = "malformed_strong"
+    """A request to the Raft store, or its answer, is invalid."""
+    MALFORMED_RAFT = "malformed_raft"
+    """A message between replicas of the Raft store is invalid."""
+    MALFORMED_CONFIGURATION = "malformed_configuration"
+    """A list of the Raft store's voters cannot be decoded."""
 
 
 @exported_from("zmesh")
 class Incident(Struct, frozen=True, kw_only=True):
-    """A refusal or a fault. It is reported once for each kind and source; the counters have the total."""
+    """A fault or a refusal that an operator should know of.
+
+    Only the first incident of each kind and source is reported. Repeats are only counted.
+    """
 
     kind: str
     """The value of an ``IncidentKind``, or the word that a program passed to ``report_incident``."""
@@ -208,7 +358,7 @@ class Incident(Struct, frozen=True, kw_only=True):
     at_ms: int = 0
     """When the incident occurred, in ms since the epoch."""
     is_lasting: bool = False
-    """Whether the incident begins a fault that ``AgentNetwork.problems`` lists until it ends."""
+    """Whether this is an ongoing fault, which ``AgentNetwork.problems`` lists until the fault ends."""
 
 
 class IncidentLog:
@@ -224,7 +374,7 @@ class IncidentLog:
         self._counts: Counter[IncidentKind] = Counter()
         # The reported sources are kept per kind, so that a flood of one kind cannot hide another kind.
         self._reported: dict[IncidentKind, dict[str, None]] = {}
-        # This has the reason of each incident with an unknown source, until ``flush_nameless`` reports it.
+        # Incidents with an unknown source wait here until ``flush_nameless`` reports them. The values are reasons.
         self._nameless: dict[IncidentKind, str] = {}
         # These are the ongoing faults, by kind and then by source.
         self._lasting: dict[IncidentKind, dict[str, Incident]] = {}

@@ -105,8 +105,8 @@ LIVENESS_EVENTS: Final = (
 class Coordination(Locks):
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
 
-    All of them are leases in the Raft store, so they need a majority of its voters. This object keeps the work that
-    this node offers, and hands it over to other nodes when this one is drained or leaves.
+    All of them are leases in the Raft store, so they need a majority of its voters. This object also tracks the work
+    that is registered on this node, and hands that work over to other nodes when the node is drained or leaves.
     """
 
     def __init__(
@@ -188,7 +188,7 @@ class Coordination(Locks):
             name: Identifies the task in the whole mesh.
             work: A coroutine function. It may take one argument, ``term``, which is the ``Lock`` that it runs under.
                 Strong writes with ``fence=term.fence`` are rejected once another node has taken over.
-            ttl_s: How long a node whose event loop is blocked keeps the task.
+            ttl_s: How long the node's event loop may be blocked before another node takes over the task.
 
         Returns:
             A handle with ``stop()``, once this node runs the task or is queued for it.
@@ -209,10 +209,10 @@ class Coordination(Locks):
         unless a run blocks its node beyond both ``ttl_s`` and the interval. Missed runs are skipped and reported.
 
         Args:
-            interval: Seconds, or a string such as "10m". The first run is one interval after the mesh's first call.
+            interval: Seconds, or a string such as "10m". The first run is one interval after the first registration.
             function: A coroutine function. It may take one argument, the ``Lock`` that it runs under, for fencing.
             name: Identifies the task, and must be the same on all nodes. The default is the function's name.
-            ttl_s: How long a node whose event loop is blocked keeps the task.
+            ttl_s: How long the node's event loop may be blocked before another node takes over the task.
 
         Raises:
             UsageError: An argument is invalid, or this node has already registered the name.
@@ -290,9 +290,9 @@ class Coordination(Locks):
         Args:
             name: Identifies these agents in the whole mesh.
             factory: ``factory(key, state)`` returns an object whose ``handle(message)`` answers one message at a time.
-                ``state`` is the strong value "NAME/KEY", which survives the agent, and refuses its writes once it has
-                moved. A node that only sends requests passes no factory.
-            ttl_s: How long a node whose event loop is blocked keeps its agents.
+                ``state`` is the strong value "NAME/KEY", which outlives the agent. Once the key has moved to another
+                node, the old agent's writes are rejected. A node that only sends requests passes no factory.
+            ttl_s: How long the node's event loop may be blocked before other nodes take over its agents.
             idle_s: An agent ends after this long without a message.
 
         Raises:

@@ -1,8 +1,8 @@
 """The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
 
-The grace period comes before the node leaves, and differs from draining in two ways. Running steps of jobs are not
-cancelled after a few seconds, because their process is about to end. And the node only waits for work that is running,
-not for the store.
+The grace period comes before the node leaves, and differs from draining in two ways. First, draining cancels a job's
+running steps after a few seconds, whereas here they may use the whole period. Second, the node waits only for running
+work, and not for the store.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
 
-# This module is imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
+# ``coordination`` is imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
 
 logger = logging.getLogger("zmesh")
 
-# The node polls, because an event for the end of the last handler would slow down the hot path.
+# The node checks at this interval whether its work has finished. Signalling an event instead would slow down every
+# handler.
 POLL_INTERVAL_S: Final = 0.02
 # A peer that does not reply within this time is stalled, and must not delay the shutdown.
 ROUND_TRIP_S: Final = 2.0
@@ -33,9 +34,9 @@ ROUND_TRIP_S: Final = 2.0
 class GracePeriod:
     """Waits for the running calls and jobs of a node that is about to leave.
 
-    The node announces maintenance, so that callers choose other workers. A caller that has not seen the announcement
-    yet may still send a call, so the node waits for it to spread, and then for a round trip to each connected peer:
-    calls that were sent before have arrived by then. After that, it waits until no handler and no job is running.
+    The node announces maintenance, so that callers choose other workers, and waits for the announcement to spread.
+    Earlier calls may still be in flight, so it then makes a round trip to each connected peer, which ensures that those
+    calls have arrived. Finally, it waits until no handler and no job is running.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:

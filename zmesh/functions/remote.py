@@ -43,9 +43,9 @@ PackLater = Callable[[], Awaitable[bytes]]
 
 
 class CallBackend(Protocol):
-    """Calls one function with encoded arguments: on a node of this process, or through the node of a client.
+    """Calls one function with encoded arguments, through this process's node or the node that a client is attached to.
 
-    ``callee`` decodes the results, and lists the exceptions that are raised as themselves.
+    ``callee`` decodes the results, and lists the remote exceptions that are re-raised with their original classes.
     """
 
     callee: Callee
@@ -182,8 +182,9 @@ class Remote(BaseRemote, Generic[P, R]):
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
         """Call the function concurrently for each item, and yield the results in order, like the built-in ``map``.
 
-        The option ``ahead`` of ``remote`` limits the calls in progress. The first error is raised at its position.
-        After an error, or when the reader stops, the remaining calls are cancelled.
+        The option ``ahead`` of ``remote`` limits the calls in progress. If a call fails, its error is raised after all
+        earlier results have been yielded. After an error, or when you stop iterating, the remaining calls are
+        cancelled.
 
         Args:
             *columns: One iterable or async iterable for each positional parameter.
@@ -241,7 +242,7 @@ class RemoteStream(BaseRemote, Generic[P, R]):
         return self._items(args, kwargs)
 
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[list[R]]:
-        """Read one stream for each row of arguments, concurrently, and yield the list of each one's items in order."""
+        """Call the generator concurrently for each row of arguments, and yield one list of items per call, in order."""
         return self._map(_checked_columns(columns), fixed)
 
     async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:

@@ -28,7 +28,7 @@ from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# The first read of a job's result may take at least this long, however short the caller's timeout is.
+# The first read of a job's result has at least this timeout, even if the caller's timeout is shorter.
 MIN_READ_TIMEOUT_S: Final = 1.0
 
 
@@ -112,7 +112,7 @@ class LocalJob:
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
             await store.wait_if_just_spawned(self.id)
         seen = None
-        # A job that has ended gives its result at once, however short the timeout.
+        # Read the job once before waiting, so that a finished job returns its result even with a very short timeout.
         with suppress(MinorityPartition, TimeoutError):
             async with asyncio.timeout(None if timeout_s is None else max(MIN_READ_TIMEOUT_S, timeout_s)):
                 seen = await store.snapshot(self.id, store.timeout_s)

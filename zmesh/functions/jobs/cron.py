@@ -92,8 +92,9 @@ class Cron:
 class ScheduleState(Struct, frozen=True, omit_defaults=True):
     """The state of a function's schedule in the Raft store. The field names are part of the storage format.
 
-    ``spans`` has the sorted, inclusive time ranges in which no occurrence may start any more. A single "last run"
-    would not do: a clock that was a year ahead for a moment would then stop the schedule for a year.
+    ``spans`` lists the time ranges that are done: no run that is scheduled within them may start. They are sorted and
+    inclusive. Storing only the time of the last run would not be enough: if a clock briefly jumped a year ahead, the
+    schedule would then stop for a year.
     """
 
     cron: str

@@ -72,7 +72,7 @@ from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 logger = logging.getLogger("zmesh.jobs")
 # The transaction that ends a job deletes at most this many keys, which leaves room for its other writes.
 MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10
-# A successful job keeps the links to at most this many children, because each link is a key in the store.
+# After a job succeeds, it still lists at most this many of its child jobs, because each takes a key in the store.
 MAX_LISTED_CHILDREN: Final = 1000
 T = TypeVar("T")
 
@@ -195,7 +195,7 @@ class Execution(JobInvocation):
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """Return the store keys that link this job to those child jobs that a replay will not wait for again."""
+        """Return the store keys that link this job to the child jobs it is done with. A replay will not await those."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
         return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
@@ -277,7 +277,7 @@ class Execution(JobInvocation):
             self._earlier_attempts_bytes = sum(
                 len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT)
             )
-        # A cancelled job without a history has nothing to clean up.
+        # A cancelled job is run only to let it clean up. If it has recorded nothing, skip its function.
         if self._claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
         if JOB_ARGUMENTS not in values:
@@ -303,7 +303,10 @@ class Execution(JobInvocation):
         return arguments.values
 
     async def _let_steps_finish(self, root: Scope) -> None:
-        """Let running steps finish after the function has raised, as in ``gather``, so that a retry can skip them."""
+        """Let running steps finish after the function has raised, so that a retry does not have to repeat them.
+
+        Steps are still running if, for example, only one branch of a ``gather`` has failed.
+        """
         if self._lifecycle.state is AttemptState.RUNNING:
             self._slot.hold()
             root.close()
@@ -412,8 +415,9 @@ class Execution(JobInvocation):
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # A TaskGroup's own message does not name the cause.
-        # A job that an operator has unblocked raises this error if it uses a part of a step's exception that could not
-        # be recorded. The job is then requeued, so that the step runs again.
+        # ``UnrecordedValue`` means that the job used a part of a replayed exception that could not be recorded. That
+        # normally blocks the job, so an operator must have unblocked it. It is requeued below, so that the failed step
+        # runs again.
         is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()

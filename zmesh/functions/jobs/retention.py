@@ -36,8 +36,8 @@ RECLAIM_TO_RATIO: Final = 0.7
 RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
 # Even in a full store, finished jobs may use 1/16 of the size limit. Deleting them would free too little to help.
 KEPT_DIVISOR: Final = 16
-# Pruning reads the list of all finished jobs, which is expensive. Finishing jobs therefore trigger it only once per
-# this many jobs, or when their size has reached 1/16 of the limit.
+# Pruning reads the list of all finished jobs, which is expensive. So it runs only after this many more jobs have
+# finished, or when the newly finished jobs add up to 1/16 of the size limit.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
 # This limits both the jobs that one transaction deletes, and the number of concurrent transactions.
@@ -49,9 +49,9 @@ _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 class JobRetention:
     """Keeps the ended jobs of one function within three limits: their number, their age and their total size.
 
-    Successful jobs are counted apart from failed and cancelled ones, which somebody may still want to inspect or retry.
-    Each kind may use the bytes that the other leaves, and at least half of the limit. A job whose parent may still run
-    is kept beyond all limits, since the parent would spawn it again.
+    Successful jobs are counted separately from failed and cancelled jobs, which somebody may still want to inspect or
+    retry. Each of the two groups may use half of the size limit, plus whatever the other group leaves unused. A job is
+    kept beyond all limits while its parent may still run, since the parent would spawn it again.
 
     No node is in charge. Any node that has ended a job may prune, and several may do so at once: each deletion is
     conditional on the job's entry in the list of ended jobs being unchanged.

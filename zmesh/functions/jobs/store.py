@@ -99,7 +99,8 @@ from zmesh.state.strong.store import StrongStore
 
 # While a caller waits for a job, the node checks at this interval whether there is a worker.
 WORKER_CHECK_INTERVAL_S: Final = 2.0
-# A worker has this long to register after announcing its function, because it may have to create the store first.
+# A worker that has just announced its function counts as starting for this long, even if it has not registered in the
+# store. It may have to create the store first.
 REGISTRATION_S: Final = 10.0
 # ``JobStore.answer`` waits this long for the worker to validate the answer to a job's question.
 VALIDATION_TIMEOUT_S: Final = 2.0
@@ -174,8 +175,8 @@ class JobStore(ABC):
     """The jobs of one function in the Raft store, as this node reads and writes them.
 
     Nothing about a job is cached: each method is a read or a conditional transaction, so any number of nodes can use
-    the same job at once. Only waiting has state. All callers on this node that wait for a job of this function share
-    one watch, since the store limits the watches of a node.
+    the same job at once. All callers on this node that wait for jobs of this function share one watch, because the
+    store limits the number of watches per node.
 
     Methods raise ``MinorityPartition`` and ``Refused``, as the Raft store does.
     """
@@ -338,9 +339,10 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # ``has_room`` checks this node's grant: the queue space that it may fill before it reads the queue's
-                # size again (see ``JobBacklog``). Build it before awaiting the quota check, because a grant that is
-                # renewed during the check could admit jobs that the check has not counted.
+                # Each node may fill a share of the queue's free space before it must read the queue's size again (see
+                # ``JobBacklog``). ``has_room`` is the condition that this share is not used up. Build it before the
+                # quota check: a share that is renewed during that ``await`` could admit jobs that the check has not
+                # counted.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
@@ -424,8 +426,8 @@ class JobStore(ABC):
     def _update_workers(self, entries: Sequence[KeyValue]) -> None:
         """Update what is known about the workers from their registrations.
 
-        Dead workers are skipped. Other workers normally revoke their leases, but the last worker to die stays
-        registered until its lease expires.
+        Registrations of dead workers are ignored. A surviving worker normally removes them, but the last worker to die
+        stays registered until its lease expires.
         """
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
@@ -552,7 +554,7 @@ class JobStore(ABC):
         return replace(attempt, outcome="moved" if departed == record.worker.encode() else "lost")
 
     async def interrupted_attempt_writes(self, record: JobRecord) -> tuple[Put, ...]:
-        """Return the writes by which a new claim records the job's previous, interrupted attempt."""
+        """Return the writes that record the job's previous, interrupted attempt. The next claim includes them."""
         if not has_unstored_attempt(record):
             return ()
         attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))

@@ -18,8 +18,8 @@ from zmesh.state.protocol.kv_store import KeyValue
 
 # Loading the queue yields to the event loop after this many jobs.
 LOAD_BATCH: Final = 2000
-# A job that was not claimed within this time is offered again. The setting ``least_wait_s`` can raise the time, but
-# only up to the maximum, because an offer that expires too early costs no more than a failed claim.
+# An offered job that is not claimed within ``OFFER_S`` is offered again. The setting ``least_wait_s`` can raise that
+# time, but only to ``MAX_OFFER_S``. A short time is safe: expiring too early causes at worst a failed claim.
 OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
 # The dispatcher reports the queue as idle to its workers only if the queue has not changed for this long.
@@ -40,7 +40,7 @@ class _Session:
         self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        # This worker can run these jobs once it has a free slot. They were skipped because no idle worker could.
+        # These jobs were skipped because no idle worker could run them. This worker can, once it has a free slot.
         self.skipped = deque[str]()
 
 
@@ -53,8 +53,9 @@ class _OpenOffer(NamedTuple):
 class JobDispatcher:
     """Offers jobs in round-robin order to the workers that have free slots, and tells them when their jobs change.
 
-    An offer is only advice: the worker's claim checks the job and the limits in the store. So the dispatcher stores
-    nothing, and a second dispatcher or an outdated offer costs a failed claim at worst.
+    An offer does not assign the job. The worker must still claim it, with a store transaction that checks the job and
+    the limits. So the dispatcher stores nothing, and a second dispatcher or an outdated offer causes at worst a failed
+    claim.
 
     Waking a worker costs several times as much as a short job. So when jobs arrive faster than workers claim them,
     offers are buffered, as in Nagle's algorithm, and each worker claims several jobs at once. Buffering does not change

@@ -28,7 +28,7 @@ from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 # A gate is a counter in the store that detects concurrent claims (see ``KeyLimiter``). The first hexadecimal digits of
 # a concurrency key select its gate. There are only 256 gates, so none ever needs to be deleted.
 GATE_DIGITS: Final = 2
-# Later jobs overtake a job whose key takes longer than this to compute.
+# If a job's concurrency key takes longer than this to compute, later jobs are queued without waiting for it.
 SLOW_KEY_S: Final = 1.0
 KEY_THREADS: Final = 32
 # An incident is reported when jobs have waited this long for a concurrency key that other jobs hold.
@@ -38,13 +38,13 @@ _KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
 
 
 class _FreeJob(NamedTuple):
-    """A job that no worker holds. Free jobs sort in the order in which they should start."""
+    """An unclaimed job. These tuples sort in the order in which the jobs should start."""
 
     negated_priority: int
     revision: int
     job_id: str
     uid: str
-    # The job enters the ready queue at its front.
+    # If true, the job is added at the front of the ready queue instead of the back.
     at_front: bool
 
 
@@ -54,23 +54,27 @@ class _KeyGroup:
     __slots__ = ("admitted", "holders", "waiting")
 
     def __init__(self) -> None:
-        # These jobs hold the key. Each is counted once for its stored record, and once per running attempt.
+        # These jobs count toward the key's limit. Each has a reference count: one if its stored record names the key,
+        # plus one for each of its attempts that is still running.
         self.holders = Counter[str]()
-        # The waiting jobs are sorted. As many as the key's limit allows are also admitted to the ready queue.
+        # ``waiting`` has the unclaimed jobs in start order. The first of them, as many as the limit has room for, are
+        # also in ``admitted`` and in the ready queue.
         self.waiting: list[_FreeJob] = []
         self.admitted: dict[str, _FreeJob] = {}
 
 
 class KeyLimiter:
-    """Admits a job to the ready queue only while its key is below the limit.
+    """Admits a job to the ready queue only while the number of jobs that hold its concurrency key is below the limit.
 
-    A job holds its key from its first claim until it ends: the claim writes the key into the job's record, and the
-    dispatcher counts those records. A claim also increments a counter, the key's *gate*. If the dispatcher saw room for
-    N more jobs, the claim succeeds only if the counter has grown by less than N since then. So a stale view cannot
-    exceed the limit, and ending a job needs no write that a crash could omit.
+    A job holds its key from its first claim until it ends. The claim writes the key into the job's record, and the
+    dispatcher counts those records. Releasing the key therefore needs no separate write, which a crash could prevent.
 
-    A thread can outlive a job that was cancelled or has timed out. Each attempt therefore also has a *hold* under its
-    worker's lease, which the worker deletes when the attempt's last thread has ended.
+    The dispatcher's count may be stale, so each claim also increments a counter in the store, the key's *gate*. If the
+    dispatcher saw room for N more jobs, the claim succeeds only if the counter has grown by less than N since then.
+
+    A thread can outlive a job that was cancelled or has timed out, and must still count toward the limit. So each
+    attempt also writes a *hold*, a store key that is attached to its worker's lease. The worker deletes the hold when
+    the attempt's last thread has ended.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
@@ -97,7 +101,7 @@ class KeyLimiter:
         self._unread: OrderedDict[str, _FreeJob] = OrderedDict()
         self._computing: dict[str, _FreeJob] = {}
         self._waiting: dict[str, _FreeJob] = {}
-        # An earlier attempt of each of these jobs is still running.
+        # These jobs cannot start yet, because an earlier attempt of the same job is still running.
         self._behind_hold: dict[str, _FreeJob] = {}
 
     @property
@@ -293,7 +297,7 @@ def compute_key(signature: Signature, limit: KeyLimit, stored: Sequence[KeyValue
 
 
 class _StalledKeys:
-    """Reports a key whose holders have kept other jobs waiting for too long."""
+    """Reports an incident when jobs have waited too long for a concurrency key that other jobs hold."""
 
     def __init__(self, store: JobStore) -> None:
         self._function = store.function

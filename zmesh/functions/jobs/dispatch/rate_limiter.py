@@ -14,8 +14,9 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-# A new dispatcher has to estimate a permit's remaining cooldown from another machine's wall clock. In case that clock
-# is wrong, the estimate never shortens a cooldown to less than this.
+# After a job starts, its rate-limit permit is unavailable for a cooldown. A new dispatcher estimates how much of that
+# is left from another machine's wall clock. The clock may be wrong, so the dispatcher waits at least this long, or for
+# the full cooldown if that is shorter.
 MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
@@ -30,10 +31,10 @@ class RatePermit(Struct, array_like=True, frozen=True):
 class RateLimiter:
     """Limits the rate of job starts. Each start uses a permit, which is then unavailable for a cooldown period.
 
-    A limit of N starts per second has N permits. A permit is a key in the store, which the claim's transaction
-    takes, and which the worker returns once the job has started. A dispatcher measures the cooldown on its monotonic
-    clock, from when it sees the permit returned or its holder gone. Neither a wrong wall clock nor a delayed message
-    can therefore shorten a cooldown.
+    A limit of N starts per second has N permits, each of which is a key in the store. A worker takes a permit when it
+    claims a job, and returns the permit once the job has started. The cooldown begins when the dispatcher sees that the
+    permit was returned, or that its worker is gone. It is measured on the dispatcher's monotonic clock, so neither a
+    wrong wall clock nor a delayed message can shorten it.
     """
 
     def __init__(self, store: JobStore, limit: StartRate, workers: Container[str], wakeup: asyncio.Event) -> None:

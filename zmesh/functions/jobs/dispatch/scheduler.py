@@ -27,10 +27,11 @@ RETRY_S: Final = 1.0
 class Scheduler:
     """Spawns the jobs of a function's cron schedule. Each dispatcher has one scheduler.
 
-    Each worker whose code has a schedule registers as a candidate, and the newest candidate's dispatcher spawns the
-    jobs. So a rolling deploy changes the schedule once. Safety does not depend on that choice: one transaction spawns
-    the job and records its occurrence, if the stored state is unchanged. When no candidate is left, a dispatcher
-    without a schedule deletes the state.
+    Each worker whose code has a schedule registers as a *candidate*. Only the newest candidate's dispatcher spawns
+    jobs, so a rolling deploy does not switch back and forth between the old and new schedules. Even two active
+    schedulers could not start a run twice: one conditional transaction both spawns the job and records the run.
+
+    If the schedule is removed from the code, its stored state is deleted once no candidate is left.
     """
 
     def __init__(self, fingerprint: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:

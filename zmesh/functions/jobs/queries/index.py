@@ -39,7 +39,8 @@ BATCH: Final = 5000
 MAX_LAG_S: Final = 1.0
 _TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
 _QUEUED: Final = _TAGS[JobState.QUEUED]
-# Queued jobs with a start time or a backoff are in this bucket instead of ``_QUEUED``, even after they become due.
+# The index groups jobs into named sets, called buckets. Queued jobs with a start time or a backoff are in this bucket
+# instead of ``_QUEUED``, even after they become due.
 _TIMED: Final = b"timed"
 # These buckets have the jobs that workers have declined to run. A blocked job is only in ``_BLOCKED``, and not also in
 # the bucket of its stored state.
@@ -47,8 +48,9 @@ _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
 # Each of these buckets has the unfinished jobs that need a worker with a given storage format.
 _OF_FORMAT: Final = b"format %d"
-# Only these fields put a job into further buckets, so a record is decoded only if its bytes match this pattern. 0xA6 is
-# MessagePack's prefix for a string of six bytes, and keeps ``worker_format`` from matching.
+# A job's state alone decides its bucket, unless its record has one of these fields. So, for speed, a record is decoded
+# only if its bytes match this pattern. 0xA6 is MessagePack's prefix for a string of six bytes, and keeps
+# ``worker_format`` from matching.
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 
@@ -171,7 +173,10 @@ class JobIndex:
         )
 
     async def check_quota(self, owner: str, job_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner's jobs use more bytes than are still free. This leaves room for others."""
+        """Raise ``BacklogFull`` if an owner's jobs use more bytes than the queue has free.
+
+        This keeps one owner from filling the whole queue.
+        """
         store = self._store
         free_bytes = await store.count_free_bytes()
         await self._refresh()

@@ -1,7 +1,8 @@
 """Keeps a job's arguments as they were at its first start.
 
-The store has what the caller sent. Defaults are filled in when that is decoded, and may differ each time: a factory
-draws a new id, or a deploy changes a default. So the worker stores what decoding has added, and the order of sets.
+The store has only the arguments that the caller sent. Decoding them fills in defaults, which may differ between
+attempts: a default factory generates a new id, or a deploy changes a default. So the worker stores the defaults that it
+filled in, and the iteration order of any sets, for later attempts to use.
 """
 
 from __future__ import annotations
@@ -28,22 +29,26 @@ SCALARS: Final = (str, bytes, int, float, bool, type(None))
 class FilledDefaults(msgspec.Struct, array_like=True):
     """What decoding has added to the arguments that the caller sent."""
 
-    omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
+    # These are the default values of the parameters that the caller left out.
+    omitted: dict[str, bytes] = {}
     # This encodes all arguments. It is set only if ``omitted`` is not enough, as for defaults inside a dataclass.
     whole: bytes = b""
-    completed: list[str] = []  # the names of the arguments to take from ``whole``
+    # Only the arguments with these names are restored from ``whole``.
+    completed: list[str] = []
     set_orders: bytes = b""
 
 
 class Arguments(NamedTuple):
     values: dict[str, Any]
-    completion: bytes | None = None  # the new value of ``JOB_DEFAULTS``, or None if it is unchanged
-    # This is true for defaults such as random ids, which must be stored before the function starts.
+    # The caller must store these encoded ``FilledDefaults`` under ``JOB_DEFAULTS``, unless the value is None.
+    completion: bytes | None = None
+    # This is true if a default differs on each decoding, like a random id. ``completion`` must then be stored before
+    # the function starts.
     is_volatile: bool = False
 
 
 def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:
-    """Decode the arguments with the defaults in ``stored`` (``JOB_DEFAULTS``). Raises ``InvalidArguments``."""
+    """Decode a job's arguments, reusing the defaults that an earlier attempt stored. Raises ``InvalidArguments``."""
     known = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
     values = _decode(signature, payload, known)
     if known.set_orders:
@@ -72,7 +77,8 @@ def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) ->
         whole = signature.restore_arguments(completion.whole)
         earlier = {name: whole[name] for name in completion.completed if name in whole}
     for name, data in completion.omitted.items():
-        with suppress(Mismatch):  # the value may belong to an enum that no longer exists
+        # The value may belong to an enum that no longer exists.
+        with suppress(Mismatch):
             earlier[name] = reader_of(Any).restore(data)
     for name, value in earlier.items():
         if name in values and _packed(value) != _packed(values[name]):
@@ -92,7 +98,8 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
                 completed.append(name)
         elif (data := _untyped(value)) is not None:
             completion.omitted[name] = data
-        elif _packed(value) is not None:  # skips defaults that cannot be serialized, such as a client
+        # Skip defaults that cannot be serialized, such as an API client.
+        elif _packed(value) is not None:
             completed.append(name)
     if completed:
         # ``whole`` must contain every argument, but only those in ``completed`` are read back. So truncate the large

@@ -22,7 +22,8 @@ from zmesh.functions.server import FunctionServer
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.messaging.rpc.slots import Slots
 
-STEP_GRACE_S: Final = 3.0  # how long running steps may take to finish after their job has raised or is blocked
+# After a job raises or is blocked, its running steps have this long to finish.
+STEP_GRACE_S: Final = 3.0
 
 
 class WorkerContext(NamedTuple):
@@ -30,16 +31,18 @@ class WorkerContext(NamedTuple):
 
     store: JobStore
     server: FunctionServer
-    slots: Slots  # the function's concurrency limit
+    # These slots enforce the function's concurrency limit.
+    slots: Slots
     tasks: Tasks
     stalled_writes: StalledWrites
-    max_crashes: int  # a job fails after its node has crashed this often
-    grace_s: float  # the time limit for the cleanup of a cancelled job
+    # A job fails once its workers have crashed this many times.
+    max_crashes: int
+    grace_s: float  # A cancelled job has this long to clean up.
     settings: JobSettings = JobSettings()
 
 
 class AttemptContext:
-    """The components of one attempt to run a job. It also shows in the job's status what the job is waiting for."""
+    """Holds the components of one attempt to run a job, and reports in the job's status what it is waiting for."""
 
     def __init__(
         self,
@@ -62,8 +65,11 @@ class AttemptContext:
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
-        self.busy_replays = 0  # how many replays, of the job or of its steps, are advancing
-        self.question_lock = asyncio.Lock()  # a job asks one question at a time
+        # The job and each of its steps can have a ``Driver``. This counts the drivers that are working, as opposed to
+        # waiting for the job's code or for a cancellation.
+        self.busy_replays = 0
+        # This lock makes the job ask one question at a time.
+        self.question_lock = asyncio.Lock()
         # This event is set when an answer to the job's question may have arrived.
         self.answer_wakeup = asyncio.Event()
         # The dict counts the sleeps in progress by their end time. The heap has the same times, and is pruned lazily.

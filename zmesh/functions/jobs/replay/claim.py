@@ -1,4 +1,4 @@
-"""``Claim``: the record of a job, and the fenced writes of the worker that has claimed it."""
+"""``Claim``: holds a job's record, and makes writes that succeed only while this worker owns the job."""
 
 from __future__ import annotations
 
@@ -53,13 +53,15 @@ class Claim:
         on_cancel: Callable[[], None],
     ) -> None:
         self.job_id = job_id
-        self.record = record  # may have changes that are not stored yet
+        # The record may have changes that are not stored yet.
+        self.record = record
         # Every write requires the job's key in the queue to have this revision, which acts as a fencing token.
         self.revision = revision
         # This becomes true once the worker has finished the job, released it, or lost it to another worker.
         self.is_settled = False
         self.is_cancelled = False
-        self.store_error: NetworkError | None = None  # an error, such as a refusal, that stops the whole worker
+        # If a store request fails, for example because it is refused, this error later stops the whole worker.
+        self.store_error: NetworkError | None = None
         self._store = store
         self._writer = ChunkWriter(store.strong, wrap_reference)
         self._stalled_writes = stalled_writes
@@ -114,8 +116,8 @@ class Claim:
 
         Returns False, and has written nothing, if the job has been cancelled meanwhile.
 
-        The caller makes one write at a time. A write that has timed out may still arrive, and must not replace a later
-        status. So each write of the status is conditional on the revision of the one before it.
+        Calls must not overlap. Each status write requires the status to be unchanged since the previous write.
+        Otherwise, a write that timed out could arrive late, and overwrite a newer status.
         """
         was_cancelled = self.is_cancelled
         while writes or not self.is_status_stored:
@@ -150,7 +152,7 @@ class Claim:
         return True
 
     async def try_write(self, write: Put) -> bool:
-        """Make one fenced write without the status, and do not retry it. Returns whether it has succeeded."""
+        """Write one key if this worker still owns the job, without retrying. Returns whether the write succeeded."""
         txn = Txn((unchanged(self._open_key, self.revision),), (write,))
         with suppress(NetworkError):
             return (await self._store.strong.transact(txn, STORE_TIMEOUT_S)).succeeded
@@ -210,7 +212,7 @@ class Claim:
     # -- using the store -----------------------------------------------------------------------------------------------
 
     def _move_fence(self, failed: TxnDone) -> bool:
-        """After a failed transaction, adopt the revision that it read. Returns False if the worker lost the job."""
+        """Update ``revision`` from the reply to a failed transaction. Returns False if this worker has lost the job."""
         entry = item_at(failed, 0)
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):
@@ -229,8 +231,8 @@ class Claim:
             first_error = error
 
         async def write() -> TxnDone:
-            # If the claim has changed meanwhile, the transaction must fail its revision check. Send it without its
-            # writes, because a store with a full disk would refuse it before that check.
+            # If the claim has changed meanwhile, the transaction will fail its revision check, and the caller needs to
+            # see that. Leave out the writes, or a store with a full disk would refuse the request before checking it.
             is_outdated = self.is_settled or self.revision != revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 

@@ -1,14 +1,14 @@
 """Finds the class of a recorded exception, so that a replayed failure matches the job's ``except`` clauses.
 
 A history stores only the names of the class and its module. Importing that module would let stored data decide which
-code runs, so ``find_class`` looks among the loaded modules. Three cases need more:
+code runs, so ``find_class`` looks among the loaded modules. It also handles three special cases.
 
-The step imports the module in its own body, which a replay skips. Then the ``import`` statements are read from the
-bytecode of the step and its helpers, and those that name the class's package are executed.
+If the step imports the module inside its body, the module may not be loaded, because a replay skips that body. So the
+step's bytecode, and that of its helpers, is searched for imports from the class's package, which are then executed.
 
-The class is defined inside a function. Then it is looked up in the closures of the step and its helpers.
+If the class is defined inside a function, it is looked up in the closures of the step and its helpers.
 
-The class has moved. Then a loaded exception class of the same name is used, if there is exactly one.
+If the class has moved, a loaded exception class of the same name is used, provided that there is exactly one.
 
 If no class is found, ``errors.py`` either blocks the job or uses a ``placeholder_class``.
 """
@@ -26,9 +26,11 @@ from typing import Any, Final
 
 from zmesh.functions.exceptions import is_substitute
 
-MAX_FUNCTIONS: Final = 100  # limits the search through the functions that a step refers to
+# The search for a class visits at most this many of the functions that a step refers to.
+MAX_FUNCTIONS: Final = 100
 
-ClassName = tuple[str, str]  # the module and the qualified name
+# A class is identified by its module and its qualified name.
+ClassName = tuple[str, str]
 
 
 def find_class(name: ClassName, function: object) -> type[Exception] | None:
@@ -142,7 +144,7 @@ def _codes_of(code: CodeType) -> Iterator[CodeType]:
 
 def _closure_of(function: FunctionType) -> Iterator[Any]:
     for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable has no value yet
+        with suppress(ValueError):  # A closure variable may have no value yet.
             yield cell.cell_contents
 
 

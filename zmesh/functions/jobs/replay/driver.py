@@ -36,33 +36,37 @@ from zmesh.messaging.protocol.frames import encodable
 
 # During a replay, the code may take this much longer than in the recorded run to reach its next operation.
 PATIENCE_S: Final = 3.0
-IDLE_CHECK_S: Final = 0.05  # the interval at which the driver checks whether all tasks are idle
-# A replay waits for the code as long as the recorded run took between two events, up to this limit.
+# A waiting driver checks at this interval whether all of the job's tasks are idle.
+IDLE_CHECK_S: Final = 0.05
+# A replay gives the job's code as much time to reach an event as the recorded run took, but at most this long.
 MAX_GAP_S: Final = 300.0
 # Recorded times are imprecise, so a timer that is due this long after an event may still have caused the event.
 TIMER_SLACK_US: Final = 100_000
-MAX_TIMERS: Final = 1000  # limits the timers that a replay fires between two events, in case the code polls
-EVENTS_PER_PAUSE: Final = 200  # a long replay pauses this often, or the simulator would report a busy loop
+# A replay fires at most this many timers between two events, so that a polling loop cannot keep it busy forever.
+MAX_TIMERS: Final = 1000
+# A replay sleeps briefly after this many events. Otherwise, the simulator would report a busy loop.
+EVENTS_PER_PAUSE: Final = 200
 
 
 class Driver:
-    """Decides when the code of one scope sees each outcome.
+    """Decides when the code of one job or step receives the outcome of each of its operations.
 
-    The code sees outcomes in *turns*. A turn has the operations that have finished since the last one. It is stored in
-    one transaction, then delivered within one iteration of the event loop, and then the code gets time to react. A
-    replay delivers the same turns in the same way, so ``gather``, ``wait`` and ``as_completed`` decide as they did.
+    The code receives outcomes in batches, called *turns*. A turn has the operations that have finished since the
+    previous turn. It is stored in one transaction, and delivered within one iteration of the event loop. The code then
+    gets time to react. A replay delivers the same turns in the same way, so ``gather``, ``wait`` and ``as_completed``
+    behave as they did in the recorded run.
 
     A waiting operation is in one of three states. It is *matched* if the history has its outcome, and *finished* if it
     has just produced a new outcome. Otherwise it is new or was interrupted, and is *held* until the replay has ended.
     If the replay cannot end, because the code does not start the recorded operations, the code has diverged.
 
-    One task does all of this, and only while there is something to deliver.
+    The driver runs in a single task, which exists only while there is something to deliver.
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
         # This ordered set has everything that the job or step is awaiting: its operations, and unrecorded waits.
         self.open: dict[object, None] = {}
-        self.running = 0  # the number of operations that are executing
+        self.running = 0  # This counts the operations that are executing.
         self.finished: deque[JobOperation] = deque()
         self._attempt = attempt
         self._journal = attempt.journal
@@ -73,14 +77,15 @@ class Driver:
         self._clock = recorder.clock
         self._tasks = tasks
 
-        self._begun: set[Try] = set()  # the recorded operations that the code has begun
+        # These are the recorded operations that the job's code has started again in this replay.
+        self._begun: set[Try] = set()
         # These operations are waiting for their recorded outcomes. The dict is keyed by ``Entry.key``.
         self._matched: dict[str, JobOperation] = {}
         # This heap has the operations whose recorded outcomes may be delivered out of order (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        # The driver has yet to decide whether these held operations are new, or repeat a recorded call that came from
-        # another task or had other arguments. Until then, they have no name in the history.
+        # These operations are waiting for a name in the history. Each may be new, or may repeat a recorded call that
+        # came from another task or had other arguments. The driver has yet to decide which.
         self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
@@ -259,8 +264,9 @@ class Driver:
         operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
-        # Outcomes are normally stored before the code sees them. The write can wait for a sleep, spawn or child result
-        # that overlapped with nothing, because repeating it after a crash gives the same outcome.
+        # Outcomes are normally stored before the job's code sees them. Storing can be deferred for a sleep, a spawn or
+        # a child job's result, if no other operation ran concurrently: repeating it after a crash gives the same
+        # outcome.
         can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation = self.finished[0]
@@ -417,7 +423,8 @@ class Driver:
         if not self._matched:
             await self._depart()
             return False
-        # The code has removed or moved this operation, and is waiting for a later one.
+        # The code is already waiting for a later recorded outcome, so a deploy must have removed or moved this
+        # operation. Skip the event, but keep its outcome available in case the code asks for it later.
         self._unorder(event.entry)
         return True
 
@@ -444,8 +451,9 @@ class Driver:
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
-        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. So set one
-        # deadline for the history event. Long after it, fire timers by their due times instead of in recorded order.
+        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. To prevent that,
+        # limit the total wait for one history event to about twice the timeout. After that, give up on the recorded
+        # order of timers, and fire them by their due times.
         if timeout_s is not None and self._clock.is_exact:
             now = self._lifecycle.loop.time()
             self._deadline = self._deadline or now + timeout_s
@@ -478,7 +486,10 @@ class Driver:
                 self._activity.set()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
-        """Give a recorded, finished sleep to a sleep that looks new, as it does after a deploy changes its duration."""
+        """If ``entry`` is a finished sleep, use it as the outcome of a waiting sleep that has no history entry.
+
+        A sleep is identified by its duration, so it looks new after a deploy changes that. Returns True on a match.
+        """
         if (
             entry.step.kind != OperationKind.SLEEP
             or entry.outcome is not EntryOutcome.RESULT
@@ -566,7 +577,7 @@ class Driver:
         return False
 
     def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Find the pending timers and threads that ``group`` records. Returns None while one is still to come."""
+        """Find the pending timers and threads that ``group`` records. Returns None until all of them can fire."""
         found: dict[Wakeup, None] = {}
         for source, delay_us in group.together:
             pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
@@ -584,7 +595,10 @@ class Driver:
         return list(found)
 
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Pick the next wakeup to fire from a group that stores counts but no order, and decrement its count."""
+        """Pick the next timer or thread to fire, and decrement its count in ``group``.
+
+        This handles a group that records only how often each source fired, and not in which order.
+        """
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
         if wakeup is None:
@@ -598,7 +612,7 @@ class Driver:
             del counts[source]
         return [wakeup]
 
-    # -- naming operations that have another origin than before --------------------------------------------------------
+    # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
     async def _name_remaining(self) -> None:
         """After the replay, match the operations in ``_unnamed`` with leftover history entries, or run them as new."""
@@ -647,7 +661,8 @@ class Driver:
         """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]
-        if owner is not None and not owner.is_idle and not own:  # the original task may still make the call
+        # Wait if the task that made the recorded call is still busy, because it may yet repeat that call.
+        if owner is not None and not owner.is_idle and not own:
             return None
         same_arguments = [origin for origin in origins if origin.arguments == recorded.arguments]
         has_owner = bool(recorded.task) and (owner is not None or recorded.task in self._tasks.ended)

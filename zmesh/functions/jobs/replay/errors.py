@@ -1,7 +1,8 @@
 """Stores the exception of an operation, and rebuilds it on replay so that the job handles it as it did before.
 
-No constructor runs. Each argument and attribute comes back with its class, or else as a ``Placeholder``, which blocks
-the job if its code uses it. An exception whose own class cannot be found is not rebuilt, which blocks the job too.
+The exception is rebuilt without calling its constructor. Its arguments and attributes are restored with their original
+types where possible. Any other value becomes a ``Placeholder``, which blocks the job if the job's code uses it. The job
+is also blocked if the exception's class cannot be found.
 """
 
 from __future__ import annotations
@@ -26,12 +27,18 @@ if TYPE_CHECKING:
     from zmesh.functions.values.recording.snapshots import Snapshots
 
 MAX_TEXT_CHARS: Final = 4096
-MAX_VALUE_BYTES: Final = 16 * 1024  # limits one argument or attribute
-MAX_ERROR_BYTES: Final = 256 * 1024  # limits an exception with all its parts
-MAX_DEPTH: Final = 4  # limits the nesting of causes, groups, and attributes that are exceptions
-MAX_ARGS: Final = 64  # an exception with more arguments is recorded with its message instead
-MAX_PRINTED_MEMBERS: Final = 15  # a Python traceback shows this many members of an exception group
-MAX_NAMES: Final = 256  # limits the attribute names that are kept for a value that cannot be recorded
+# An exception's argument or attribute is recorded only up to this size.
+MAX_VALUE_BYTES: Final = 16 * 1024
+# An exception that is larger in total is recorded without its values and causes.
+MAX_ERROR_BYTES: Final = 256 * 1024
+# Causes, group members and other nested exceptions are recorded to this depth.
+MAX_DEPTH: Final = 4
+# If an exception has more arguments than this, its message is recorded in their place.
+MAX_ARGS: Final = 64
+# A Python traceback shows this many members of an exception group.
+MAX_PRINTED_MEMBERS: Final = 15
+# If a value cannot be recorded, its attribute names are still stored, unless it has more than this many.
+MAX_NAMES: Final = 256
 
 # Calling one of these special methods counts as using a ``Placeholder``. They bypass ``__getattribute__``.
 _OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
@@ -47,25 +54,28 @@ class RecordedPart(msgspec.Struct, array_like=True):
     """An argument or an attribute of an exception."""
 
     snapshot: bytes | None = None
-    error: RecordedError | None = None  # set if the value is itself an exception
-    texts: tuple[str, str] | None = None  # ``str`` and ``repr`` of a value that cannot be recorded
-    names: list[str] | None = None  # the attribute names of such a value, if all are known
+    error: RecordedError | None = None  # This is set if the value is itself an exception.
+    # For a value that cannot be recorded, these hold its ``str`` and ``repr``, and its attribute names if all are
+    # known.
+    texts: tuple[str, str] | None = None
+    names: list[str] | None = None
 
 
 class RecordedError(msgspec.Struct, array_like=True):
-    classes: list[ClassName]  # in method resolution order
+    # These are the exception's class and its bases, in method resolution order.
+    classes: list[ClassName]
     text: str
     args: list[RecordedPart] = []
     attributes: dict[str, RecordedPart] = {}
-    members: list[RecordedError] = []  # the exceptions in an ``ExceptionGroup``
+    members: list[RecordedError] = []  # Only an ``ExceptionGroup`` has members.
     cause: RecordedError | None = None
     # These are the errors of a pydantic ``ValidationError``: type, message, location, input and context.
     problems: list[tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]] = []
-    frames: list[SourceLine] = []  # the traceback
+    frames: list[SourceLine] = []  # These frames are the traceback.
 
 
 class UnrecordedValue(TypeError):
-    """A job has used a ``Placeholder``."""
+    """A job has used a part of a replayed exception that could not be recorded (see ``Placeholder``)."""
 
 
 class Placeholder:
@@ -120,7 +130,8 @@ def record_error(error: BaseException) -> bytes:
         data = msgspec.msgpack.encode(recorded)
     _add_frames(recorded, error)
     with_frames = msgspec.msgpack.encode(recorded)
-    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data  # a replay does not need the frames
+    # Omit the traceback if it does not fit, because a replay does not need it.
+    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data
 
 
 def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
@@ -172,7 +183,7 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
     """
     for kind in type(error).__mro__:
         for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
-            with suppress(Exception):  # a property may raise anything
+            with suppress(Exception):  # A property may raise anything.
                 if not name.startswith("_"):
                     yield f".{name}", getattr(error, name)
     yield from attributes_of(error)
@@ -190,7 +201,7 @@ def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
         snapshot = _snapshots(hint).write(value)
         if len(snapshot) <= MAX_VALUE_BYTES:
             return RecordedPart(snapshot)
-    with suppress(Exception):  # the value's methods may raise anything
+    with suppress(Exception):  # The value's methods may raise anything.
         texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])
         names = [encodable(name) for name in dir(value) if not name.startswith("__")]
         is_complete = len(names) <= MAX_NAMES and not hasattr(type(value), "__getattr__")
@@ -252,9 +263,10 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Create a stand-in for an exception class that cannot be found, with those of its bases that can.
+        """Create a stand-in for an exception class that cannot be found. It inherits from the bases that are found.
 
-        Raises ``TypeError`` if an ``except`` clause of the job could name the class, since it would miss the stand-in.
+        Raises ``TypeError`` if the job could have an ``except`` clause for the missing class, because that clause would
+        not catch the stand-in.
         """
         bases: list[type[Exception]] = []
         for name in classes:
@@ -266,7 +278,8 @@ class _Rebuilder:
                 )
             if kind is not None and not any(issubclass(base, kind) for base in bases):
                 bases.append(kind)
-        with suppress(TypeError):  # a class of an extension module may allow no subclasses
+        # A class from an extension module may not allow subclasses.
+        with suppress(TypeError):
             return placeholder_class(classes[0], tuple(bases))
         return placeholder_class(classes[0], (Exception,))
 
@@ -286,12 +299,12 @@ class _Rebuilder:
             name = key.removeprefix(".")
             if name == key or not has_class:
                 value = self._value(part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any))
-                with suppress(AttributeError, TypeError, ValueError):  # the attribute may be read-only
+                with suppress(AttributeError, TypeError, ValueError):  # The attribute may be read-only.
                     object.__setattr__(error, name, value)
         return error
 
     def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
-        with suppress(Mismatch, TypeError):  # the value's class may not be loaded
+        with suppress(Mismatch, TypeError):  # The value's class may not be loaded.
             if part.error is not None:
                 return self._exception(part.error)
             if part.snapshot is not None:

@@ -29,7 +29,8 @@ BY_CANCEL: Final = b"cancelled"
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
-Try = tuple[str, int]  # the name of an operation, and its number of earlier tries
+# One try of an operation is identified by the operation's name and the number of earlier tries.
+Try = tuple[str, int]
 
 
 class OperationKind(enum.StrEnum):
@@ -39,26 +40,31 @@ class OperationKind(enum.StrEnum):
     INPUT = "input"
     SLEEP = "sleep"
     SPAWN = "spawn"
-    CHILD = "child"  # a wait for the result of another job
-    KEY = "key"  # an idempotency key that one of several tasks has taken
+    CHILD = "child"  # The job waited for the result of another job.
+    # The entry records which of several concurrent tasks took an idempotency key.
+    KEY = "key"
     WAKEUPS = "wakeups"
     # The entry records an event of the whole job or step, such as its cancellation.
     SCOPE = "scope"
 
 
-LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)  # shown by ``Job.steps``
-REPEATABLE: Final = (OperationKind.SLEEP, OperationKind.CHILD)  # safe to repeat or omit: no external effects
+# ``Job.steps`` shows these kinds of operations.
+LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)
+# These kinds have no external effects, so they are safe to repeat or omit.
+REPEATABLE: Final = (OperationKind.SLEEP, OperationKind.CHILD)
 
 
 class EntryOutcome(enum.IntEnum):
     RESULT = 0
-    OPEN = 1  # the operation has begun, and ``data`` has the state to resume it, such as its deadline
+    # The operation has begun. ``Entry.data`` has the state that is needed to resume it, such as its deadline.
+    OPEN = 1
     ERROR = 2
     # The operation succeeded, but its result could not be stored. The entry has the error that says why.
     UNSTORABLE = 3
-    ABANDONED = 4  # the code stopped waiting for the operation, as after a timeout or a lost race
+    # The job's code stopped waiting for the operation, for example after a timeout.
+    ABANDONED = 4
     # The remaining outcomes apply to a whole job or step.
-    CANCELLED = 5  # the job's function got ``CancelledError``
+    CANCELLED = 5  # The job's function got ``CancelledError``.
     # The job or step raised. Its next run ignores the failures that were recorded at or after ``Entry.began``.
     REWOUND = 6
     # The code stopped matching the history at ``Entry.began``, and an operator let it continue with ``Job.unblock``.
@@ -81,16 +87,20 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     alias: str = ""
     # The scope is "" for the job's body. For a nested operation, it is the ``scope_id`` of the enclosing step.
     scope: str = ""
-    label: str = ""  # the function's qualified name, for messages
+    # Error messages use this label. For a step, it is the function's qualified name.
+    label: str = ""
     began: Position = START
     ended: Position = START
     # This hashes the arguments as the code passed them, without defaults. If a deploy changes a default or renames a
     # parameter, ``digest`` changes, and a replay finds the entry by this hash instead.
     spelling: bytes = b""
-    # This is a hash of ``JobOperation.identity``. In storage format 5, it is empty if ``spelling`` is empty.
+    # This hashes what identifies the operation, such as a step's function and arguments. In storage format 5, it is
+    # empty if ``spelling`` is empty.
     digest: bytes = b""
-    set_orders: bytes = b""  # the iteration order of the sets in the result
-    changes: bytes = b""  # what the step has changed in its arguments
+    # This records the iteration order of the sets in the result.
+    set_orders: bytes = b""
+    # This records the changes that the step made to its arguments.
+    changes: bytes = b""
     # Identical operations are numbered 1, 2, 3 and so on. Entries from before format 6 have 0.
     occurrence: int = 0
     origin: CallOrigin = CallOrigin()
@@ -111,7 +121,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def needs_format_6(self) -> bool:
-        """Whether a worker of format 5 would miss something in this entry that decides the job's path."""
+        """Whether this entry has data that a replay needs, but that workers of storage format 5 would ignore."""
         return bool(self.changes) or self.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
     @property
@@ -180,9 +190,9 @@ class ReplayEvent(NamedTuple):
 class ScopeHistory:
     """What the earlier runs of one job or step have recorded, and this run has not replayed yet.
 
-    ``events`` is the order that the replay follows. An entry that is not in it is *unordered*: it is delivered whenever
-    the code asks for it. That applies to what came after a failure that a retry forgets, since the retry may take
-    another path, and to what came after a divergence that an operator has accepted.
+    ``events`` is the order that the replay follows. An entry without an event is *unordered*: it is delivered whenever
+    the code asks for it. Entries are unordered where the code may take a different path than before. That is the case
+    after a failure that is being retried, and after a divergence that an operator has accepted.
 
     ``required`` has the entries that the code must replay before it may start a new operation. Otherwise, a step that
     looks new could be a recorded step under another name, and would run twice.
@@ -194,11 +204,13 @@ class ScopeHistory:
         # ``end`` is where the history ends. ``progress`` is where its last successful step, question or spawn began.
         self.end = START
         self.progress = START
-        self.cancelled_at: Position | None = None  # None if the job was not cancelled, or a retry undid that
-        self.is_unblocked = False  # an operator let the job continue with code that does not match its history
+        # This is None if the job was not cancelled, or has been retried since.
+        self.cancelled_at: Position | None = None
+        # This is true if an operator let the job continue with code that does not match its history.
+        self.is_unblocked = False
         # This is false if the history has entries in storage format 5, which do not say which task made the call.
         self.has_origins = True
-        # This maps the digest of an operation's identity to the names and origins of its recorded calls.
+        # This groups identical calls by their ``Entry.digest``. For each call, it has the recorded name and caller.
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
         # This maps an operation's name in storage format 4 to its current name. ``_aliases`` is the reverse.
         self.alias_owners: dict[str, str] = {}
@@ -342,9 +354,9 @@ class ScopeHistory:
 def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
     """Return the replay events for the expired timers and finished threads that ``entry`` records.
 
-    ``actions`` are the positions at which the code began or abandoned an operation. ``cut`` is where a retry or an
-    unblock leaves the history. Wakeups after the last action before ``cut`` are dropped, because one of them may be the
-    timeout that caused the failure.
+    ``actions`` are the positions at which the code began or abandoned an operation. ``cut`` is the position from which
+    a retried or unblocked job no longer follows its history. Wakeups after the last action before ``cut`` are dropped,
+    because one of them may be the timeout that caused the failure.
     """
     events = []
     for group in decode_wakeups(entry.data):
@@ -396,9 +408,11 @@ class LegacyResults:
     """
 
     def __init__(self) -> None:
-        self.has_any = False  # stays true after the entries are replayed
+        # This flag stays true after the entries are replayed.
+        self.has_any = False
         self._by_key: dict[str, Entry] = {}
-        self._titles: Counter[str] = Counter()  # counts the steps of the job's body by title
+        # This counts the unreplayed steps by title, except for nested steps.
+        self._titles: Counter[str] = Counter()
 
     def add(self, key: str, entry: Entry, revision: int) -> None:
         self.has_any = True

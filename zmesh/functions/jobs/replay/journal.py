@@ -31,16 +31,19 @@ from zmesh.state.strong.access_check import JOB_STEP
 
 # A job can record this many step results, answers and sleeps. All of them are read when it resumes.
 MAX_STEPS: Final = 10_000
-MAX_DATA_BYTES: Final = 256 * KIB * KIB  # limits a history, which a worker holds in memory to replay it
-DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
+# The size of a job's history is limited, because a worker holds it in memory to replay it.
+MAX_DATA_BYTES: Final = 256 * KIB * KIB
+# The job's size in its stored status may lag by this much, which saves status writes.
+DATA_BYTES_TOLERANCE: Final = 256 * KIB
 # A batch leaves room in its transaction for the writes of the job's status and timeline.
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
-BATCH_BYTES: Final = 256 * KIB  # limits a transaction, unless a single value is larger
-STATUS_INTERVAL_S: Final = 0.2  # the minimum interval between background writes
-# This prefix of the ``JOB_DEFAULTS`` value keeps workers of storage format 5 from running a job of format 6. They can
-# see such a job after an older caller retries it, and they check no format number. But they decline a job whose
-# defaults they cannot decode, so the prefix names an argument that no function has. The real value replaces the array's
-# final None.
+# A transaction has at most this size, unless a single value is larger.
+BATCH_BYTES: Final = 256 * KIB
+STATUS_INTERVAL_S: Final = 0.2  # Background writes are at least this far apart.
+# This prefix keeps workers of storage format 5 from running a job of format 6. Such a worker can see the job after an
+# older caller retries it, and does not check the job's format number. It does, however, decline a job whose stored
+# defaults (``JOB_DEFAULTS``) it cannot decode. So the prefix encodes defaults for an argument that no function has. The
+# array's final None is cut off, and the real defaults are appended in its place.
 FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
     [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
 )[:-1]
@@ -59,16 +62,17 @@ class Group:
 
     def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
         self.writes = writes
-        # The writes store outcomes that the job's code has not seen yet. They are dropped if the job is cancelled.
+        # If true, the writes store outcomes that the job's code has not seen yet. Such writes are dropped if the job is
+        # cancelled.
         self.is_outcome = is_outcome
         self.is_dropped = False
 
 
 class JobJournal:
-    """The data of one job: what earlier attempts have stored, and what this one adds.
+    """Holds the data that earlier attempts of a job have stored, and writes the data of the current attempt.
 
-    Writes reach the store in the order in which they were added, so a crash loses only the end of a history. Those that
-    are added while a transaction is in progress share the next one (group commit).
+    Writes reach the store in the order in which they were added, so a crash loses only the end of a history. Writes
+    that are added during a transaction are batched into the next transaction (group commit).
     """
 
     def __init__(self, claim: Claim, lifecycle: Lifecycle, prefix: str, refresh_status: Callable[[], None]) -> None:
@@ -89,7 +93,8 @@ class JobJournal:
         # These are the history entries of the job and of the steps that may still run, by scope id and entry key.
         self._entries: dict[str, dict[str, Entry]] = {}
         self._groups: deque[Group] = deque()
-        self._added = 0  # the number of groups that were queued
+        # These count the groups of writes that have been queued and stored so far.
+        self._added = 0
         self._written = 0
         # No operation may start until ``_written`` has reached this number (see ``add_barrier``).
         self._barrier = 0
@@ -115,7 +120,7 @@ class JobJournal:
             entry = decode_entry(stored.value)
             if entry.name:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                # Require the format again: if an older zmesh has rewritten the job's record, that field is lost.
+                # Set the record's format number again, because an older zmesh drops it when rewriting the record.
                 if entry.needs_format_5:
                     self._claim.require_format_5()
             else:
@@ -275,7 +280,8 @@ class JobJournal:
 
     def _next_batch(self) -> tuple[int, list[Write]]:
         """Return how many items of ``_groups`` fit into the next transaction, and their writes."""
-        writes: dict[str, Write] = {}  # etcd refuses a transaction that writes a key twice
+        # Keep only the last write to each key, because etcd refuses a transaction that writes a key twice.
+        writes: dict[str, Write] = {}
         count = 0
         size = 0
         for group in self._groups:
@@ -289,7 +295,10 @@ class JobJournal:
         return count, self._with_timeline(list(writes.values()))
 
     def _with_timeline(self, writes: list[Write]) -> list[Write]:
-        """Add the write that lets callers list the latest steps without their results, if the job needs it."""
+        """Return ``writes``, plus an update of the job's timeline if one is needed.
+
+        The timeline lets callers list the latest steps without reading their results.
+        """
         for write in writes:
             step = self.keys.get(write.key)
             if step is not None and isinstance(write, Put):

@@ -16,11 +16,13 @@ class AttemptState(enum.Enum):
     RUNNING = enum.auto()
     # The job was cancelled, but its function gets ``CancelledError`` only after the replay has ended.
     CANCEL_PENDING = enum.auto()
-    CLEANING_UP = enum.auto()  # the function has got ``CancelledError``, and may run more steps
-    ENDED = enum.auto()  # the function has returned or raised
+    # The function has received ``CancelledError``, and may run more steps to clean up.
+    CLEANING_UP = enum.auto()
+    ENDED = enum.auto()  # The function has returned or raised.
     # The deployed code cannot replay the job's history, so the job waits for a rollback or an operator.
     BLOCKED = enum.auto()
-    STOPPED = enum.auto()  # the job moves to another worker, or has run out of time
+    # The attempt was interrupted, because the job is moving to another worker or has run out of time.
+    STOPPED = enum.auto()
 
 
 # In these states, nothing starts and nothing is recorded. They have no successor.
@@ -106,7 +108,8 @@ class Lifecycle:
     def _cancel_main(self) -> None:
         """Cancel the task that runs the job's function, unless that is the current task.
 
-        The current task raises ``CancelledError`` itself. A pending ``cancel()`` would interrupt its next store write.
+        In that case, the caller raises ``CancelledError`` directly. Calling ``cancel()`` as well would leave a
+        cancellation pending, which would interrupt the task's next store write.
         """
         if self._main is not None and self._main is not asyncio.current_task(self.loop):
             self._main.cancel()
@@ -137,7 +140,8 @@ class Lifecycle:
         try:
             await work()
         except asyncio.CancelledError:
-            if not self.is_over:  # once the attempt is over, writes raise this routinely
+            # Once the attempt is over, its store writes raise ``CancelledError``, which can be ignored.
+            if not self.is_over:
                 raise
         finally:
             self.untrack(owner)

@@ -23,10 +23,12 @@ from zmesh.state.protocol.kv_store import KIB, Put
 MAX_LOG_RECORDS: Final = 100
 MAX_LOG_BYTES: Final = 16 * KIB
 MAX_MESSAGE_BYTES: Final = 4 * KIB
-MAX_NAME_BYTES: Final = 200  # limits the name of a logger or a level
+# The names of loggers and levels are truncated to this size.
+MAX_NAME_BYTES: Final = 200
 # The log is written after at least this delay, so a short attempt stores it only once, with its outcome.
 FLUSH_DELAY_S: Final = 1.0
-FLUSH_BYTES_PER_S: Final = 4 * KIB  # each write contains the whole log, so a long log is written less often
+# Each write contains the whole log. A long log is therefore written less often, to stay within this rate.
+FLUSH_BYTES_PER_S: Final = 4 * KIB
 
 CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)
 
@@ -45,7 +47,8 @@ def _install_hook() -> None:
         call_handlers(self, record)
         log = CURRENT_LOG.get()
         if log is not None:
-            with suppress(Exception):  # the handlers have already reported errors such as a bad format string
+            # Ignore errors such as a bad format string, because the handlers have already reported them.
+            with suppress(Exception):
                 log.add(record)
 
     logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]  # see the docstring
@@ -69,11 +72,11 @@ class AttemptLog:
     def __init__(self, attempt: AttemptContext) -> None:
         # A cancelled job's status is final and does not list the cleanup attempt, so that attempt stores no log.
         is_cleanup = attempt.claim.record.state is JobState.CANCELLED
-        self._attempt = None if is_cleanup else attempt  # None once the log is closed
+        self._attempt = None if is_cleanup else attempt  # Setting this to None closes the log.
         self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
         self._added = 0
         self._stored = 0
-        self._written_bytes = 0  # the size of the last write
+        self._written_bytes = 0  # This is the size of the last write.
         self._is_flush_scheduled = False
 
     @property

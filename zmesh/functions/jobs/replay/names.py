@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from zmesh.functions.encoding import is_json, read_untyped, write_in_order
 
-# The last bytes of a task's path hash only its position in the task tree, so they survive renaming a coroutine.
+# Each task of a job has an id (``ScopeTask.path``). This many bytes at its end depend only on the task's position in
+# the task tree, so they stay the same if a coroutine is renamed.
 POSITION_BYTES: Final = 4
 
 
@@ -21,7 +22,8 @@ def child_identity(function: str, arguments: bytes) -> bytes:
 class Name(NamedTuple):
     """Identifies one try of an operation in the job's history."""
 
-    digest: bytes  # a hash of the operation's identity
+    # This hashes what identifies the operation, such as a step's function and arguments.
+    digest: bytes
     text: str
     # This counts the earlier tries under this name, which failed or were abandoned.
     tries: int
@@ -39,16 +41,16 @@ class CallOrigin(NamedTuple):
     task: bytes = b""
     # This hashes the arguments of a step with an explicit id. It is empty for other operations.
     arguments: bytes = b""
-    # This counts the earlier calls with the same identity that the task has made.
+    # This counts how often the same task has made this call before.
     ordinal: int = 0
 
 
 class Names:
     """Generates the names under which the operations of one scope (a job or a step) are recorded.
 
-    A name is a hash of the scope's key, of an identity, and of how many equal identities came before it. So names are
-    the same in every attempt, whatever else the code does in between. Each scope counts for itself, because a replay
-    skips a recorded step with everything in it.
+    A name hashes the scope's key, the operation's *identity* (such as a step's function and arguments), and the number
+    of earlier operations with that identity. So names are the same in every attempt, whatever else the code does in
+    between. Each scope has its own counters, because a replay skips a recorded step with all its nested operations.
     """
 
     __slots__ = ("_key", "_occurrences", "_unused")
@@ -87,7 +89,8 @@ class _Retry(NamedTuple):
 
     name: Name
     origin: CallOrigin
-    tasks: int  # how many tasks the enclosing job or step had created when the step failed
+    # The enclosing job or step had created this many tasks when the step failed.
+    tasks: int
 
 
 class Namesakes:
@@ -126,7 +129,8 @@ class Namesakes:
         self._recorded: dict[Name, CallOrigin] = {}
         # This maps each task's path to its recorded names that no call has taken in this attempt.
         self._unclaimed: dict[bytes, deque[Name]] = {}
-        self._by_call: dict[tuple[bytes, int], Name] = {}  # the recorded names, by task and ordinal
+        # This maps (task path, number of the call within that task) to the recorded name.
+        self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
         for name, origin in recorded:
@@ -162,9 +166,9 @@ class Namesakes:
             if origin.task == retry.origin.task or is_next_task:
                 self._retries.remove(retry)
                 return retry.name
-        # A retried job skips its failed tries, so the task's calls may be numbered differently than in the history.
-        # Fall back to the task's first unused name. The exception is an unrecorded call that comes before that name's
-        # call: it was interrupted, and must run again instead of getting the later call's result.
+        # Fall back to the task's first unused name. A retried job skips its failed tries, so the task's calls may be
+        # numbered differently than in the history. Do not fall back if this call is unrecorded and the name belongs to
+        # a later call. This call was then interrupted, and must run again instead of getting the later call's result.
         if own and (recorded is not None or self._recorded[own[0]].ordinal < origin.ordinal):
             return self._claim_if_certain(own[0], origin)
         return None if self._unclaimed else self.take_new()

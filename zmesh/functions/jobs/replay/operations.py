@@ -32,9 +32,12 @@ from zmesh.state.protocol.kv_store import KIB, Delete
 from zmesh.state.strong.access_check import JOB_ANSWER
 
 logger = logging.getLogger("zmesh.jobs")
-OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # for retrying a call during an outage
-CLOCK_CHECK_S: Final = 60.0  # a sleeping job reads the wall clock this often, since timers stop in a suspended laptop
-MAX_TEXT_CHARS: Final = 4096  # limits a progress report or an error message
+# A job retries a call with this backoff while the store or the called function is unavailable.
+OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)
+# A sleeping job checks the wall clock at this interval, because timers stop while a laptop is suspended.
+CLOCK_CHECK_S: Final = 60.0
+# Progress reports and error messages are truncated to this length.
+MAX_TEXT_CHARS: Final = 4096
 MAX_QUESTION_BYTES: Final = 64 * KIB
 # This limits a question and its answer's schema together, because both are stored in the job's status.
 MAX_SCHEMA_BYTES: Final = 351 * KIB
@@ -42,7 +45,8 @@ MAX_SCHEMA_BYTES: Final = 351 * KIB
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
 _encode: Final = msgspec.msgpack.Encoder().encode
 
-Fetch = Callable[[float | None], Awaitable[bytes]]  # waits for a job's result, with a timeout
+# Such a function takes a timeout, and waits for a job's encoded result.
+Fetch = Callable[[float | None], Awaitable[bytes]]
 
 
 async def sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
@@ -99,8 +103,8 @@ class Outage:
         self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
         left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
         pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
-        # A replay skips this sleep, so the deadline would come no closer, and there would be extra tries. To prevent
-        # that, also subtract the pause from the remaining time.
+        # Subtract the pause explicitly instead of relying on the clock. A replay skips the sleep, so no time would seem
+        # to pass, and the replay would make more tries than the recorded run.
         self._left_s = left_s - pause_s
         await asyncio.sleep(pause_s)
         if self._left_s <= 0:
@@ -113,7 +117,7 @@ class Outage:
 
 
 class StepOperation(Work):
-    """Runs a step in a scope of its own, and again after a failure if it has retries."""
+    """Runs a step, and retries it according to its retry policy. The step's body gets its own ``Scope``."""
 
     kind = OperationKind.STEP
 
@@ -200,7 +204,7 @@ class StepOperation(Work):
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
-        attempt.slot.release()  # ``inner`` holds the concurrency slot now
+        attempt.slot.release()  # ``inner`` holds the concurrency slot now.
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
                 returned = await self._invocation.perform(self._step, self._step.call)
@@ -220,9 +224,10 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """Name the sleep after its duration, if that has at most two decimals.
+        """Include the duration in the sleep's identity only if it looks like a constant: at most two decimals.
 
-        A duration such as ``deadline - time.time()`` differs in each attempt, so a replay would not find its entry.
+        A computed duration such as ``deadline - time.time()`` differs in each attempt. If it were included, a replay
+        would not find the sleep's history entry.
         """
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
@@ -337,7 +342,8 @@ class InputOperation(Work):
     async def _ask(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
-            if claim.record.question_id != question_id:  # an earlier attempt may already have asked this question
+            # An earlier attempt may already have asked this question.
+            if claim.record.question_id != question_id:
                 claim.update(question_id=question_id, complaint="", question_number=claim.record.question_number + 1)
             claim.update(question=encodable(self._question.text), schema=self._question.schema)
             try:
@@ -354,7 +360,10 @@ class InputOperation(Work):
                     attempt.journal.flush_soon()
 
     async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
-        """Return a valid answer, encoded and decoded. An invalid answer to the open question is rejected."""
+        """Return the stored answer as (encoded, decoded), or None if there is no valid answer.
+
+        If the job is currently asking this question, an invalid answer is deleted, and the job's status says why.
+        """
         claim = attempt.claim
         strong = attempt.context.store.strong
         stored = await claim.stop_on_error(retry_until_available(strong.value, key, STORE_TIMEOUT_S))

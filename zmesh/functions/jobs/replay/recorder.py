@@ -29,7 +29,8 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
-# This attribute of an exception maps each job or step that got the exception to its history position at that time.
+# This attribute is set on an exception to remember when each job or step first received it. Its value maps scope ids to
+# history positions, which ``Recorder.rewind`` uses.
 SEEN_AT: Final = "__zmesh_seen_at__"
 
 
@@ -37,10 +38,12 @@ class JobOperation:
     """Something that a job waits for, and whose outcome it records."""
 
     kind: OperationKind
-    title: str  # shown by ``Job.steps``
-    label: str  # shown in error messages
+    # ``Job.steps`` shows the title, and error messages show the label.
+    title: str
+    label: str
     identity: bytes
-    legacy_identity: bytes | None = None  # the identity that workers of earlier versions use
+    # Workers of earlier versions identify the operation by these bytes instead of ``identity``.
+    legacy_identity: bytes | None = None
     # This encodes the arguments without defaults, so a replay recognizes the call after a deploy changes a default.
     spelling: bytes | None = None
     # A step with an explicit id has no arguments in ``identity``. This encodes them, to tell such calls apart.
@@ -58,25 +61,31 @@ class JobOperation:
     legacy_name: Name | None = None
     spelling_digest = b""
     alias = ""
-    set_orders = b""  # the iteration order of the sets in the result
-    changes = b""  # what the step has changed in its arguments
+    # This records the iteration order of the sets in the result.
+    set_orders = b""
+    # This records the changes that the step made to its arguments.
+    changes = b""
     preview = ""
     began = START
     began_ms = 0
     # This entry holds the operation's outcome, once that is known.
     entry: Entry | None = None
-    opened: Entry | None = None  # the ``OPEN`` entry, with the state for resuming the operation
+    # This entry records that the operation has begun, with the state that is needed to resume it.
+    opened: Entry | None = None
     # This stays true if no other operation of the same job or step overlaps with this one.
     is_alone = True
-    is_counted = False  # counts toward ``MAX_STEPS``
+    # This is true while the operation counts toward the job's limit of ``MAX_STEPS``.
+    is_counted = False
     future: asyncio.Future[None]
 
-    ended_ms = 0  # overrides the end time that ``Job.steps`` shows
-    writes: tuple[Write, ...] = ()  # committed in the same transaction as the result
+    # If set, this overrides the end time that ``Job.steps`` shows.
+    ended_ms = 0
+    # These writes are committed in the same transaction as the result.
+    writes: tuple[Write, ...] = ()
 
     @property
     def is_shared(self) -> bool:
-        """Whether another task has an operation of the same identity."""
+        """Whether another task of the same job or step makes an identical call."""
         return self.namesakes is not None and self.namesakes.is_shared
 
     @property
@@ -101,13 +110,16 @@ class Recorder:
         # This is the number of the last turn (a batch of outcomes) that the job's code has received.
         self.turn = 0
         self.has_entries = self.history.end != START
-        self.is_closed = False  # the job's or step's code has ended
+        # This becomes true when the job's or step's code has ended.
+        self.is_closed = False
         self._attempt = attempt
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        self._last_turn = self.history.end[0]  # the number of the last recorded batch of outcomes
-        self._failures: list[tuple[Position, EntryOutcome]] = []  # the failures that the code has seen
+        # This is the number of the last recorded turn, which may be ahead of ``turn``.
+        self._last_turn = self.history.end[0]
+        # These are the failures that the job's code has received so far.
+        self._failures: list[tuple[Position, EntryOutcome]] = []
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
             rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)
@@ -222,8 +234,9 @@ class Recorder:
 
         Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
 
-        A retry forgets the failures that may have caused the error: those in its chain, and those after which nothing
-        has succeeded. A failure that the code has handled stays, so that a retry takes the same branch.
+        A retry reruns the failed operations that may have caused ``error``. An operation qualifies if its exception is
+        in the error's chain of causes, or if nothing has succeeded since it failed. Earlier failures were handled by
+        the code, so they are replayed, and the retry takes the same branches.
         """
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]

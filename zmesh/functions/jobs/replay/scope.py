@@ -73,9 +73,9 @@ SCOPE: Final[ContextVar[Scope | None]] = ContextVar("zmesh_job_scope", default=N
 class Scope:
     """One run of the body of a job's function, or of one of its steps. The creator must call ``close``.
 
-    Each scope has its own names, its own history and its own clock, because a replay skips a recorded step with all
-    that is in it. An operation is named, and looked up in the history. If it has no outcome there, it runs as soon as
-    the ``Driver`` allows that. Either way, the code gets the outcome from the driver.
+    Each scope has its own names, history and clock, because a replay skips a recorded step with all its nested
+    operations. The scope gives each operation a name, and looks the name up in the history. An operation without a
+    recorded outcome runs as soon as the ``Driver`` allows it. The driver delivers both recorded and new outcomes.
     """
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
@@ -155,7 +155,7 @@ class Scope:
         return self._names.take(identity).text
 
     def key_for(self, identity: bytes, operation: Work) -> str:
-        """Return the Nth key that ``next_key(identity)`` gives, if this is the Nth of several identical operations."""
+        """Derive a key like ``next_key``, but from the operation's number in the history instead of the call order."""
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
@@ -307,7 +307,8 @@ class Scope:
         try:
             raise value
         finally:
-            del value  # avoids a reference cycle through the traceback
+            # This avoids a reference cycle through the traceback.
+            del value
 
     async def _await_name(self, operation: Work) -> None:
         """If it is unclear which recorded call an operation repeats, wait for the driver to decide that."""
@@ -319,7 +320,7 @@ class Scope:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Within this context, the code waits for something that is not recorded, and needs no slot."""
+        """Release the concurrency slot during a wait that the history does not record, such as a retry's backoff."""
         self._set_up()
         owner = object()
         self._slot.hold()
@@ -352,7 +353,10 @@ class Scope:
             self._slot.hold()
 
     async def _replay(self, operation: Work) -> tuple[bool, Any]:
-        """Return ``(True, outcome)`` when the recorded outcome is due, or ``(False, None)`` when it is time to run."""
+        """Wait until the driver either delivers the operation's recorded outcome, or allows the operation to run.
+
+        Returns ``(True, outcome)`` in the first case, and ``(False, None)`` in the second.
+        """
         operation.began = self._recorder.position()
         entry = self._find(operation)
         value = None
@@ -448,7 +452,8 @@ class Scope:
         try:
             if self._slot.is_draining and not self.id:
                 async with self._slot.waiting():
-                    await asyncio.Event().wait()  # blocks until the attempt stops; the next attempt runs the operation
+                    # This attempt is ending, so block until it is stopped. The next attempt runs the operation.
+                    await asyncio.Event().wait()
             await self._slot.acquire()
             self._note_start(operation)
             if self._journal.is_behind:
@@ -468,9 +473,10 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Record an operation's start, if the code may have chosen it because of which timer or task came first.
+        """Record that an operation is starting, if a race between timers or tasks may have led to it.
 
-        Otherwise, the race could end differently after a crash, although the operation has already had its effects.
+        Otherwise, the race could end differently after a crash. The job would then take another branch, although this
+        operation has already had its effects.
         """
         is_raced = self._recorder.note_wakeups() or operation.is_shared
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
@@ -504,7 +510,8 @@ class Scope:
         except asyncio.CancelledError as error:
             if self._lifecycle.is_over or is_cancelled():
                 raise
-            outcome = EntryOutcome.ERROR  # the operation awaited a task that was cancelled
+            # The operation was not cancelled itself, but awaited a task that was. That counts as a failure.
+            outcome = EntryOutcome.ERROR
             failure = as_failure(error)
             failure.__cause__ = error
         else:
@@ -602,8 +609,8 @@ class Scope:
                 f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        # Later changes are stored relative to the snapshots that ``advance`` updates. A retry of the job may drop a
-        # failure's entry, so only a result may update them.
+        # Update the argument snapshots only after a success. Later changes are stored relative to those snapshots, so
+        # they must not depend on a failure's entry, which a retry of the job may drop.
         if entry.outcome is EntryOutcome.RESULT:
             operation.watch.advance()
 

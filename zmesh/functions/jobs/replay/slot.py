@@ -31,7 +31,8 @@ class JobSlot:
         self._waiting_threads = 0
         self._is_closed = False
         self._lock = asyncio.Lock()
-        self._changed = asyncio.Event()  # the slot was given back, or a thread has ended
+        # This event is set when the slot is released or a thread ends.
+        self._changed = asyncio.Event()
 
     @property
     def is_needed(self) -> bool:
@@ -96,7 +97,7 @@ class JobSlot:
         self.release()
         try:
             yield
-        except GeneratorExit:  # the task is being destroyed, and cannot wait
+        except GeneratorExit:  # The task is being destroyed, and cannot wait.
             self.hold()
             raise
         except BaseException:

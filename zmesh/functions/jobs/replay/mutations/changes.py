@@ -1,11 +1,13 @@
 """Records what steps change in their arguments, and makes the same changes in a replay.
 
-A step works on the job's own objects. Each object in its arguments has a *baseline*: its contents when the step began.
-The step's entry has the difference between the baselines and what the job sees when it gets the outcome. Concurrent
-steps share the baseline of an object, and each result advances it, so that a change is stored once.
+A step receives the job's own objects, not copies. When it begins, each object in its arguments gets a snapshot, called
+a *baseline*. When the job receives the step's outcome, the differences from the baselines are stored in the step's
+history entry. Concurrent steps share an object's baseline, which is updated after each result, so that each change is
+stored only once.
 
-A difference does not show who made the change. If the job's own code did, it repeats the change in a replay, and
-nothing needs restoring. If another step may have made it, and that step has to run again, the job is blocked.
+A difference does not show who made the change. If the job's own code made it, that code makes it again in a replay, and
+nothing needs restoring. If a concurrent step may have made it and has to run again, the change could be applied twice,
+so the job is blocked.
 """
 
 from __future__ import annotations
@@ -63,9 +65,10 @@ class ObjectPatch(msgspec.Struct, array_like=True):
 
 
 class RecordedChanges(msgspec.Struct, array_like=True):
-    digest: bytes  # a hash of all patches
+    digest: bytes  # This is a hash of all patches.
     patches: list[ObjectPatch]
-    is_shared: bool  # another running step had one of these objects in its arguments
+    # This is true if another running step also had one of the changed objects in its arguments.
+    is_shared: bool
     # If ``patches`` had to be left out, for example because of their size, this says why.
     problem: str = ""
 
@@ -83,7 +86,8 @@ class Baseline:
         self.value = value
         self.contents = contents
         self.is_optional = is_optional
-        self.is_shared = False  # two steps have had this object in their arguments at once
+        # This is true if two steps have had the object in their arguments at the same time.
+        self.is_shared = False
         self.watches: dict[ArgumentWatch, None] = {}
 
 
@@ -91,8 +95,9 @@ class WatchedObjects:
     """The mutable objects that one job or step has passed to its steps, each with a snapshot of its contents."""
 
     def __init__(self, parent: WatchedObjects | None) -> None:
-        self.baselines: dict[int, Baseline] = {}  # by the id of the object
-        self.abandoned: deque[ArgumentWatch] = deque()  # abandoned steps whose threads may still be running
+        self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
+        # The job no longer waits for these steps, but their threads may still be changing their arguments.
+        self.abandoned: deque[ArgumentWatch] = deque()
         self.parent = parent
 
     def is_shared(self, value: object) -> bool:
@@ -129,7 +134,8 @@ class ArgumentWatch:
         # These objects are arguments of abandoned steps, whose threads may still be changing them.
         self._inherited: set[Baseline] = set()
         self._present: dict[int, tuple[Any, Contents]] = {}
-        self._added = 0  # counts the objects that other steps have added to the arguments
+        # This counts the objects that other steps have added to the arguments.
+        self._added = 0
         self._is_kept = False
         for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()]):
             self._join(baseline, path)
@@ -163,7 +169,10 @@ class ArgumentWatch:
         baseline.watches[self] = None
 
     def _read(self, value: Any) -> Contents:
-        """Return an object's contents, cached for each comparison because another thread may be changing them."""
+        """Return a snapshot of an object's current contents.
+
+        It is cached until the next ``_changed`` call, because another thread may change the object between two reads.
+        """
         if id(value) not in self._present:
             self._present[id(value)] = value, contents_of(value)
         return self._present[id(value)][1]
@@ -205,7 +214,8 @@ class ArgumentWatch:
     def finish(self, room_bytes: int) -> bytes:
         """Return the encoded changes that a finished step has made to its arguments.
 
-        If another finished step shares a changed object, only a hash of the changes is included for now.
+        If another step has just finished and shares a changed object, only a hash of the changes is returned. The scope
+        calls ``record`` for the actual changes when it delivers this step's outcome.
         """
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
@@ -252,7 +262,7 @@ class ArgumentWatch:
         return has_same_fields or (self._may_have_clients and not is_data(after))
 
     def advance(self) -> None:
-        """Update the baselines that other steps share, so that those steps do not record the same changes again."""
+        """Update the snapshots of shared objects, so that other steps do not record the same changes again."""
         self._rebuild_sets()
         for baseline in list(self._paths):
             contents = self._read(baseline.value)

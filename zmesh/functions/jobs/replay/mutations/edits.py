@@ -121,7 +121,8 @@ class EditWriter:
         number = self._numbers.setdefault(id(value), len(self._numbers))
         if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
             return ["value", number, _snapshots().write(value)]
-        # A new object that replaces one of its type is stored as a diff: ``state.items = [*state.items, item]``.
+        # If the new object replaces an object of the same type, store only the difference between them. This keeps an
+        # assignment such as ``state.items = [*state.items, item]`` small.
         if replaced is not None:
             before = self._known[replaced][1]
             return ["copy", number, replaced, self.edit(before, value)]
@@ -133,7 +134,10 @@ class EditWriter:
 
 
 def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
-    """Return the dict keys that are still in their old order. An edit appends all other keys, to reorder them."""
+    """Return the dict keys that are still in their old order.
+
+    An edit deletes the other keys and inserts them again, which reproduces the dict's new order.
+    """
     remaining = iter(before)
     return {key for key in after if key in remaining}
 
@@ -206,7 +210,7 @@ class EditReader:
 
 
 def _with_defaults(cls: Any, attributes: dict[str, Any]) -> dict[str, Any]:
-    """Add the fields that a deploy has added to the class."""
+    """Fill in the defaults of fields that were added to the class after the object was recorded."""
     with suppress(Mismatch):
         record = reader_of(cls).type.core
         for field in record.fields if isinstance(record, Record) else ():

@@ -1,7 +1,8 @@
-"""``ScopeClock``: the time of a scope, and when its code sees that a timer has expired or a thread has returned.
+"""``ScopeClock``: keeps the time of a job or step, and decides when its code sees expired timers and finished threads.
 
-Such a *wakeup* decides a job's path just as the outcome of a step does. So the clock logs wakeups for the history, and
-a replay repeats exactly those, at the same places, without waiting for any timer.
+An expired timer or a finished thread is called a *wakeup*. Like a step's outcome, it can decide which branch a job
+takes. So the clock logs wakeups for the history. A replay repeats them at the same points, without waiting for any
+timer.
 
 The recorded wakeups may not match the code: formats before 6 have none, and a deploy may add or move a timer. The
 replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
@@ -17,14 +18,14 @@ from typing import Any, Final
 
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
 
-MICROSECONDS: Final = 1_000_000  # per second
+MICROSECONDS: Final = 1_000_000  # This is one second.
 # After an outcome, the code gets this many event loop iterations to react before it sees the next one. A result needs
 # two iterations to pass each level of ``gather``, ``wait`` or ``wait_for``, and a cancellation needs one.
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-# This is the kind of a timer that the job's code sets with ``call_later`` or ``call_at``. Any kind other than these
-# three is a timeout.
+# This kind of wakeup is a timer that the job's code sets with ``call_later`` or ``call_at``. Any kind other than
+# ``SLEEP``, ``THREAD`` and ``CALLBACK`` is a timeout.
 CALLBACK: Final = "callback"
 
 
@@ -37,12 +38,13 @@ class Wakeup:
 
     def __init__(self, source: WakeupSource, delay_s: float, call: Callable[[], object], *, is_alone: bool) -> None:
         self.source = source
-        self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # a delay may be infinite
-        self.due_us = 0  # the due time on the replay's clock
+        self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # Cap the delay, because it may be infinite.
+        self.due_us = 0  # This time is on the replay's clock.
         self.call = call
         # If the job or step waits for nothing else, the wakeup cannot race with anything, and is not recorded.
         self.is_alone = is_alone
-        self.is_due = False  # the timer has expired, or the thread has returned, in real time
+        # This becomes true when the timer expires or the thread returns in real time, regardless of any replay.
+        self.is_due = False
         self.has_fired = False
 
     @property
@@ -60,7 +62,7 @@ class Wakeup:
 
 
 class ScopeClock:
-    """The microseconds for which a job or step has run, over all attempts. No two readings are equal.
+    """Counts the microseconds for which a job or step has run, over all attempts. No two readings are equal.
 
     During a replay, the clock moves only when the replay moves it. Then it continues from the last recorded time.
     """
@@ -76,13 +78,15 @@ class ScopeClock:
         # This is true while operations wait for the replay. Timeouts then do not fire in real time, so that a slow
         # replay cannot time out a step that originally succeeded.
         self.has_waiting_operations = False
-        self.log: WakeupLog | None = None  # the wakeups that are not recorded yet
+        # This log collects the wakeups that are not in the history yet.
+        self.log: WakeupLog | None = None
         # This callback wakes the driver during an exact replay, when a timer, a thread or a task changes state.
         self.on_change: Callable[[], None] | None = None
         self._loop = loop
         self._origin = loop.time()
         self._last_us = 0
-        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}  # pruned lazily, so some are no longer pending
+        # These lists are pruned lazily, so they may include wakeups that have fired or were cancelled.
+        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}
         self._prune_at = MAX_SOURCES
 
         self._due: list[Wakeup] = []

@@ -1,7 +1,7 @@
 """Tracks the tasks of a job's code, with event loop hooks that intercept new tasks, timers and threads.
 
-asyncio has a hook only for tasks. So four methods of the loop are wrapped too, for as long as jobs run on it. The
-wrappers act only on what a job's code asks for, and never on what zmesh does for that code.
+asyncio offers a hook only for creating tasks. So while jobs run, the loop's methods in ``HOOKED`` are wrapped too. The
+wrappers intercept only calls from a job's own code. Calls from zmesh's internals pass through unchanged.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class TaskTree:
         self.seed = seed
         # The running tasks are keyed by ``ScopeTask.path``.
         self.running: dict[bytes, ScopeTask] = {}
-        self.ended: set[bytes] = set()  # the paths of the tasks that have ended during the replay
+        # These are the paths of the tasks that have ended during the replay.
+        self.ended: set[bytes] = set()
         self.created = 0
 
     @property
@@ -56,10 +57,11 @@ class TaskTree:
 
     @property
     def is_idle(self) -> bool:
-        return all(task.is_idle for task in list(self.running.values()))  # copied, since other threads call this
+        # Iterate over a copy, because other threads read this property too.
+        return all(task.is_idle for task in list(self.running.values()))
 
     def has_passed(self, source: WakeupSource) -> bool:
-        """Whether the task of ``source`` has ended, or has moved past the point where it would create the wakeup."""
+        """Whether a recorded timer or thread can no longer appear, because its task has ended or is past that point."""
         task = self.running.get(source.task)
         return source.task in self.ended if task is None else task.operations > source.operations
 
@@ -75,8 +77,10 @@ class ScopeTask:
     def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
         self.tree = tree
         self.path = path
-        self.number = tree.created  # the order of creation in this attempt
-        self.operations = 0  # how many operations the task has started
+        # Tasks are numbered in the order in which this attempt creates them.
+        self.number = tree.created
+        # This counts the operations that the task has started.
+        self.operations = 0
         self.awaited_operations = 0
         self.task: asyncio.Task[Any] | None = None
         self._ordinals: dict[str, int] = {}
@@ -193,7 +197,8 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()
 
-    def __getattr__(self, name: str) -> Any:  # ``cr_frame`` and the like, for asyncio and debuggers
+    # asyncio and debuggers read attributes of the coroutine, such as ``cr_frame``.
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
 
 
@@ -216,7 +221,10 @@ def _asyncio_frames() -> list[FrameType] | None:
 
 
 class LoopHooks:
-    """The task factory and the wrapped methods of an event loop, as a context manager for each job that runs on it."""
+    """Installs a task factory and method wrappers on an event loop, for as long as jobs run on it.
+
+    Each job enters this context manager. The hooks are removed when the last job exits.
+    """
 
     def __init__(self, loop: Any) -> None:
         self._loop = loop
@@ -330,8 +338,9 @@ class LoopHooks:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
         if frames is not None and executor is None:
-            # Add a labelled frame, by which ``task_stack`` finds this job's thread for a stack dump. It looks at the
-            # argument of ``run_call``, so no other wrapper may come between that and ``func``.
+            # Wrap ``func`` in a frame that is labelled with the job, so that ``task_stack`` can find the thread for a
+            # stack dump. This must be the innermost wrapper, because ``task_stack`` inspects the argument of
+            # ``run_call``.
             func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)

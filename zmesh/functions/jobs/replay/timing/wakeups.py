@@ -19,16 +19,22 @@ class WakeupSource(NamedTuple):
 
     # This is the ``ScopeTask.path`` of the waiting task, an id that is the same in every attempt.
     task: bytes
-    operations: int  # how many operations the task had started
-    function: str  # the kind of wait, such as "sleep" or "timeout"
+    # The task had started this many operations at that point.
+    operations: int
+    # This is the kind of wait, such as "sleep" or "timeout".
+    function: str
 
 
-# Once ``MAX_SOURCES`` sources are being counted, the wakeups of further sources are counted under this one.
+# If a log already counts ``MAX_SOURCES`` different sources, further wakeups are counted under this catch-all source.
 ANY_SOURCE: Final = WakeupSource(b"", 0, "")
 
 
 class WakeupGroup(msgspec.Struct, array_like=True):
-    """Either wakeups that the code received together, or counts of wakeups that it received one after another."""
+    """A recorded batch of expired timers and finished threads, in one of two forms.
+
+    ``together`` lists wakeups that the job's code received at the same time. ``counts`` summarizes a longer series, and
+    says only how often each source fired.
+    """
 
     time_us: int
     # Each pair has the source of a wakeup and its delay in microseconds.
