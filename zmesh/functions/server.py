@@ -46,8 +46,9 @@ logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
-# This is the server of the function that is currently running. It is only set if the mesh has an access policy. Calls
-# that the function makes are sent from that server's agent, so that they have the agent's rights.
+# This holds the ``FunctionServer`` of the running function, but only if the mesh has an access policy. When the
+# function calls other functions, those calls are sent from its own agent, so that the policy applies that agent's
+# rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Invocation], object]
@@ -99,7 +100,7 @@ class FunctionServer:
         fields["job_options"] = {name: value for name, value in given.items() if value is not None}
         if not fields["job_options"]:
             del fields["job_options"]
-        # ``enc_hook`` tolerates invalid options here, because ``serve`` validates them later.
+        # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
         self._description = msgspec.json.encode(fields, enc_hook=str)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
         self.slots: Slots | None = None
@@ -116,10 +117,11 @@ class FunctionServer:
             network,
             runtime.incidents,
         )
-        # Decorators are deliberately not unwrapped: a synchronous wrapper around an ``async def`` may block, too.
+        # Inspect the function as given, without unwrapping its decorators. A synchronous wrapper around an ``async
+        # def`` may block, so it must run in a thread like any plain ``def``.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
-        # A direct call skips ``_run``, because it needs no concurrency slot, context or middleware.
+        # A function that needs no concurrency slot, context or middleware is called directly, without ``_run``.
         self._is_direct = not (options.concurrency or signature.takes_context or middleware)
         self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
@@ -166,7 +168,10 @@ class FunctionServer:
         return reply
 
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
-        """Handle a call without creating a task, if ``can_defer`` is set. ``perf/functions.py`` measures the gain."""
+        """Start a call in a thread, without creating an asyncio task. Use this only if ``can_defer`` is true.
+
+        ``on_done`` is called when the returned ``DeferredReply`` is ready. ``perf/functions.py`` measures the speedup.
+        """
         message = work.message
         payload = message.payload
         if payload[:1] == DESCRIBE:
@@ -207,7 +212,11 @@ class FunctionServer:
             raise_as_failure(error)
 
     def _answer_about_function(self, payload: bytes) -> bytes:
-        """Return the function's description, validate a job's arguments, or convert them to JSON, without a call."""
+        """Answer a request that is about the function, without running the function.
+
+        ``DESCRIBE`` alone asks for the function's description. ``DESCRIBE`` followed by a job's arguments asks to
+        validate the arguments, and ``AS_JSON`` asks to convert them to JSON.
+        """
         if payload == DESCRIBE:
             return self._description
         if not payload.startswith(AS_JSON):

@@ -144,7 +144,10 @@ class MeshCollector(Collector):
         self._counting: asyncio.Task[None] | None = None
 
     def collect(self) -> Iterable[Metric]:
-        """Collect all present metrics. Raises ``TimeoutError`` if another thread asks and the event loop is blocked."""
+        """Return the current metrics.
+
+        Raises ``TimeoutError`` if it is called from another thread while the event loop is blocked.
+        """
         try:
             is_own_loop = asyncio.get_running_loop() is self._loop
         except RuntimeError:

@@ -99,12 +99,12 @@ _COMMAND: Final = MessageType.COMMAND
 _BYTES: Final = Encoding.BYTES
 # A timeout of these types needs only a quick range check. Any other value is passed to ``check_seconds``.
 _TIMEOUT_TYPES: Final = (float, int)
-# Each announcement lists all agents of the node. To bound that cost, the minimum interval between announcements grows
-# by this much per agent.
+# When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
+# interval between these announcements grows by this much per agent.
 ANNOUNCE_AGENT_S: Final = 1e-4
 MAX_AGENTS: Final = 10_000  # The limit applies to each node.
-# When an agent sends a message before the registry lists it, its node is remembered for this long, so that it can be
-# answered. The registry learns of the agent within 1 s, or 3 s in a large mesh.
+# A new agent's message can arrive before this node's registry lists the agent. The sender's node is then remembered for
+# this long, so that the receiver can answer. The registry learns of an agent within 1 s, or 3 s in a large mesh.
 NEWCOMER_S: Final = 5.0
 # This agent id is the sender of messages that the network itself sends.
 SYSTEM_AGENT: Final = 0
@@ -194,7 +194,8 @@ class Agent:
             JournalError: A durable message could not be stored.
             UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
-        # The hot path. This is ``Outbox.append`` inlined, because the call would cost as much as the work.
+        # This method is the hot path, so ``Outbox.append`` is inlined below: calling it would cost as much as its work.
+        # ``is_due`` is true if the message must be sent immediately, instead of being batched with later messages.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if sealed:
             is_slow = durable or (self._tracing.is_on and self._tracing.applies())
@@ -227,7 +228,7 @@ class Agent:
         if (
             route is not None
             and priority is route.priority
-            # With ``==``, an invalid 5.0 would match a cached 5, and would skip the validation of the slow path.
+            # Compare with ``is``. With ``==``, an invalid 5.0 would match a cached 5, and never be validated.
             and ttl_ms is route.ttl_ms
             and message_type is route.message_type
             and encoding is route.encoding
@@ -235,7 +236,8 @@ class Agent:
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
-                # Store the outbox's remaining bytes first, because ``open_record_group`` may reduce them further.
+                # Update ``outbox.budget``, the bytes that may still be appended, before calling ``open_record_group``.
+                # That call may reduce the budget too, and a later assignment would overwrite its change.
                 outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 (route.payloads or outbox.open_record_group(route)).append(payload)
                 number = outbox.next_record
@@ -293,7 +295,7 @@ class Agent:
         if type(payload) is not bytes or len(payload) > self._max_bytes:
             payload = checked_payload(payload, self._max_bytes)
         is_followed = on_progress is not None or settings.idle_s < inf
-        # The hot path. This is ``Requester.ask`` inlined, because its coroutine costs a twentieth of a request.
+        # This hot path inlines ``Requester.ask``, because an extra coroutine would add about 5% to a request's cost.
         if (
             type(to) is int
             and not is_followed
@@ -938,7 +940,8 @@ class AgentManager:
         tracing = self.tracing
         from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
-        # An unsampled span need not time the send, so try the fast path, and only attach the trace headers.
+        # If no span is being recorded, the send need not be timed. Try the fast path, and only attach the trace
+        # headers.
         if span is None or not span.is_recording():
             trace = tracing.headers(span)
             if receipt := agent._routes.try_send(
@@ -980,8 +983,9 @@ class AgentManager:
             try:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
-                # The message has not left yet, or not all of it. If the agent's node has restarted, send it to the new
-                # process, unless it is very large.
+                # The message was not sent completely, so a retry creates no duplicate. Retry if the link has been
+                # removed or replaced, as happens when the receiver's node restarts. Very large messages are not
+                # retried.
                 if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
                     raise
                 agent.forget_routes()
@@ -1037,7 +1041,7 @@ class AgentManager:
         """
         if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
-        # Waiting reduces the route's TTL, which must not affect the cached route.
+        # Copy the route. The time spent waiting is subtracted from its TTL, which must not change the cached route.
         route = route.copy()
         ttl_ms = route.ttl_ms
         to_node = route.outbox.origin.node_id
@@ -1131,7 +1135,8 @@ class AgentManager:
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
         route = self._route(from_agent, to_agent, message_type, priority, ttl_ms, encoding)
         route.message_type += SEALED
-        # Sealing enlarges the message, and a peer ends the session if it receives an oversized message.
+        # Check the size again, because encryption has enlarged the message. An oversized message would make the peer
+        # end the session.
         if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
         if key is not None:
@@ -1140,7 +1145,10 @@ class AgentManager:
         return Receipt(route.outbox, await self._append(route, data))
 
     def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
-        """Return a cached or new encryption key for messages to an agent, or None if its node is too old for that."""
+        """Return a cached or new session key for encrypting messages to an agent.
+
+        Returns None if the agent's node runs a version of zmesh that does not support session keys.
+        """
         if not self._registry.table.nodes[node_id].record.supports_session_keys:
             return None
         last = agent._routes.sealed.get(to_agent)

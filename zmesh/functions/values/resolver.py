@@ -54,7 +54,8 @@ from zmesh.functions.values.wire import ATOMS, is_model
 Names = Mapping[str, Any]
 
 CACHED_TYPES: Final = 512
-# An annotation may contain at most this many named types, because a generic class can expand without end.
+# An annotation may contain at most this many classes and aliases. The limit stops a generic class from expanding
+# forever, as ``Box[T]`` would if it had a field of type ``Box[list[T]]``.
 MAX_NAMED_TYPES: Final = 10_000
 _SCALARS: Final = (
     *(type(None), bool, int, float, str, bytes, bytearray, memoryview, decimal.Decimal, uuid.UUID),
@@ -353,7 +354,10 @@ def _scalar(scalar: Scalar) -> Type:
 
 
 def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
-    """Mark the scalars that the loader must check strictly, because pydantic validates MessagePack in lax mode."""
+    """Mark the bool, int, float and str types in ``kind`` as strict, or unmark them if ``is_strict`` is false.
+
+    pydantic validates MessagePack data in lax mode, so zmesh must check the types of strict values itself.
+    """
 
     def enters(each: Type) -> bool:
         notes = flattened(getattr(each.annotation, "__metadata__", ()))
@@ -545,7 +549,8 @@ def _check_supported(kind: Type) -> None:
     core = kind.core
     if isinstance(core, Opaque):
         with suppress(AttributeError, TypeError, RuntimeError):
-            # Require a schema, because pydantic also validates values that cannot be sent, such as functions.
+            # Accept the type only if pydantic can create a JSON Schema for it. Having a validator is not enough:
+            # pydantic also validates values that cannot be serialized, such as functions.
             if kind.adapter.json_schema() is not None:
                 return
     elif kind.adapter is not None:

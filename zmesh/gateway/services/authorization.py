@@ -5,7 +5,7 @@ A frontend executes each request inside ``with AuthorizedRequest(rights)``, and 
 token changes, and interrupts the request if one fails. Whatever outlives a request, such as a subscription to a group,
 uses ``rights.listen`` instead.
 
-``zmesh mcp`` imports this module before the library is loaded.
+``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TOKEN_POLL_S: Final = 1.0
 # This many revoked tokens are remembered, so that the audit log can name them.
 MAX_REVOKED: Final = 1000
 SUBSCRIBE: Final = "subscribe to"
-# ``zmesh token`` generates such a name if the user gives none.
+# This matches the names that ``zmesh token`` generates when the user does not name a token.
 GENERATED_NAME: Final = re.compile(r"token-\d+")
 NODE_RULE: Final = "the rights of the gateway's machine"
 TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
@@ -72,8 +72,8 @@ class ClientRights:
     There are three kinds of check. ``may`` only answers, and is for filtering lists. ``decide`` raises and records a
     refusal. ``check`` also repeats the decision for as long as the running request lasts.
 
-    In all of them, ``act`` is an ``Act``, or its word in the policy. ``target`` is a capability, a group or a key,
-    depending on ``act``, or the id of the agent that receives a message.
+    In all three methods, ``act`` is an ``Act`` or its string value, such as "subscribe to". Depending on ``act``,
+    ``target`` is a capability, a group, a key, or the id of the agent that receives a message.
     """
 
     def __init__(self, network: AgentNetwork, frontend: Frontend) -> None:
@@ -317,7 +317,10 @@ class AuthorizedRequest:
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """With ``needs_token=False``, the request outlives its token, and the frontend must withhold the results."""
+        """With ``needs_token=False``, the request keeps running after its token has expired or was revoked.
+
+        The frontend must then not send the results to the client while the token is invalid.
+        """
         self.rights = rights
         # These (action, target) pairs are authorized again whenever the client's rights change.
         self.checks: dict[tuple[str, str | int], None] = {}
@@ -368,7 +371,8 @@ class AuthorizedRequest:
         if self.refusal is not None:
             return
         self.refusal = error
-        # Do not cancel the current task: it has just checked the token itself, and is about to get the error.
+        # Cancel the request's task, unless that task is running this code. In that case it is checking the token
+        # itself, and is about to get the error from that check.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
 
@@ -410,8 +414,9 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
 class TokenValidator:
     """Turns bearer tokens into callers, and notifies the callers whose tokens expire or are revoked.
 
-    Tokens are in a file of the gateway's machine, which ``zmesh token`` changes from another process. An active request
-    checks that file itself. For callers that only wait, this class polls it.
+    Tokens are stored in a file on the gateway's machine, which ``zmesh token`` changes from another process. A request
+    checks the file whenever it acts. This class also polls the file on behalf of idle callers, such as subscribers that
+    are waiting for a message.
     """
 
     def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:

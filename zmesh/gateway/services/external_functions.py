@@ -176,7 +176,8 @@ def _converted(payload: bytes, validator: SchemaValidator, *, from_json: bool, t
 
 
 def _describe(name: str, declared: FunctionDeclaration) -> bytes:
-    # JSON Schema ignores unknown keywords, so a plain map from parameters to types would validate nothing.
+    # Reject a plain map from parameters to types, such as ``{"a": "number"}``. JSON Schema ignores unknown keywords, so
+    # as a schema that map would accept any arguments.
     is_schema = not declared.arguments or not OBJECT_KEYWORDS.isdisjoint(declared.arguments)
     if not is_schema or declared.arguments.get("type", "object") != "object":
         raise UsageError(

@@ -5,7 +5,7 @@ started, and other jobs appear not to exist. An *operator*, who has the right to
 jobs, and can use any job of a function that it may call. Only an operator can raise a job's priority, or exceed its
 function's time limit.
 
-``zmesh mcp`` imports this module before the library is loaded.
+``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 OPERATE: Final = ("administer", "the mesh")
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
-# An id is checked against this pattern after the owner's prefix is added, which can make it too long.
+# This matches valid job ids. An id that a client supplies can become too long once the owner's prefix is added.
 _VALID_ID: Final = re.compile("[^/]{1,200}")
 
 
@@ -100,7 +100,7 @@ class ClientJobs:
                 **options,
             )
         except UnknownFunction:
-            # The node's own message names functions that the caller may not be allowed to see.
+            # Replace the error, because its message lists other functions that the caller may not be allowed to see.
             raise unknown_function(self.rights, function) from None
         status = await job.status()
         if not self._is_visible(status):
@@ -162,7 +162,8 @@ class ClientJobs:
         except NotJoined:
             raise
         except UsageError:
-            # The id may match several jobs. Hide that error from a caller to whom it would reveal other owners' jobs.
+            # This error can mean that several jobs have the id, which could reveal other owners' jobs. Raise it only
+            # for an operator or for an id with the caller's own prefix. Otherwise, report the job as not found.
             if self._is_operator() or self._is_own_id(job_id):
                 raise
         return None
@@ -176,7 +177,10 @@ class ClientJobs:
         before: str = "",
         **filters: Unpack[ClientFilters],
     ) -> Sequence[JobStatus]:
-        """List the caller's jobs, or all for an operator, newest first. ``before`` is the last job's ``cursor``."""
+        """List the caller's jobs, newest first. An operator gets all jobs.
+
+        To get the next page, pass the ``cursor`` of the previous page's last job as ``before``.
+        """
         read_page = partial(self.rights.network.jobs.list, function, id_prefix=id_prefix, limit=limit, **filters)
         if self._is_operator():
             self.rights.check(*OPERATE)

@@ -52,7 +52,7 @@ class TopicSummary(Struct):
 
 
 class TopicListing(Struct, frozen=True):
-    """The topics, and the nodes whose publishers and subscribers may be missing."""
+    """The mesh's topics. The nodes in ``unreached`` did not answer, so their agents may be missing from the list."""
 
     topics: list[TopicSummary]
     unreached: list[Unreached]

@@ -1,8 +1,11 @@
 """Broadcasts along spanning trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
-The trees are used in a *wide* mesh: one with too many nodes for each to subscribe to all others. In a small mesh they
-are off, and only keep this node's latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh they
-are *dormant* until they learn of a broadcast: they answer greetings, but open no connection.
+The trees are used in a *wide* mesh, which has too many nodes for each to subscribe to all others. In a small mesh the
+trees are off. This node then only buffers its own latest broadcasts, in case another node already considers the mesh
+wide and has unsubscribed.
+
+Even in a wide mesh, the trees are *dormant* until this node learns of a first broadcast. While dormant, the node
+answers the handshakes (*greetings*) of its neighbours, but opens no connections itself.
 """
 
 from __future__ import annotations
@@ -50,11 +53,13 @@ logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 # When neighbours connect, they tell each other which broadcast numbers they have reached. A new node that gets these
-# numbers in a HELLO or ANSWER message skips all earlier broadcasts. This maps both kinds to ones without that effect.
+# numbers in a HELLO or ANSWER message skips all earlier broadcasts. For a receiver that must not skip any, this table
+# gives the kind of message to send instead.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
 # The first connections to neighbours get this timeout, which allows for all nodes of the mesh connecting at once.
 FIRST_TRY_S: Final = 3.0
-# If the trees are in use, a neighbour contacts a new member within this time. Silence means that nobody has broadcast.
+# Once any node has broadcast, a new member is contacted by a neighbour within this time. A new member that hears
+# nothing for this long concludes that there has been no broadcast yet.
 GREETED_S: Final = 10.0
 
 
@@ -133,8 +138,8 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            # This member has joined after the first broadcast, and must be told which broadcasts to skip. This node
-            # cannot tell it while it counts as new to the trees itself, and ``settle`` ends that state.
+            # This member has joined after the first broadcast, so it must be told which broadcasts to skip. Only an
+            # established node may tell it that, so mark this node as established (``settle``).
             self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
@@ -243,7 +248,11 @@ class BroadcastTrees:
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
     def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
-        """Process a neighbour's records, which use ``credit_bytes`` each. Returns how many still hold their credit."""
+        """Process a neighbour's records, each of which uses ``credit_bytes`` of flow control credit.
+
+        Returns how many records are still being handled or forwarded. Their credit is released to ``credit_window``
+        later.
+        """
         sender = outbox.origin.node_id
         held = 0
         for payload in record_group.payloads:
@@ -493,7 +502,7 @@ class SharedCredit:
         return self._holders > 0
 
 
-# An agent is blamed for stalling broadcasts only if its unhandled messages fill at least 1/8 of the window.
+# An agent counts as stalling broadcasts only if its unhandled messages fill at least 1/8 of the flow control window.
 HELD_WINDOW_DIVISOR: Final = 8
 
 
@@ -504,7 +513,7 @@ class DeliveredFrame:
     serves_other_nodes = True
 
     def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
-        """An agent that holds less than ``max_bytes`` is never considered to be stalling this frame's sender."""
+        """An agent counts as stalling the sender only if it has at least ``max_bytes`` of unhandled messages."""
         self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
@@ -531,7 +540,8 @@ class DeliveredFrame:
 
 # -- broadcasts of this node, until its neighbours have them: for receipts and for backpressure ------------------------
 
-MAX_FRAMES: Final = 512  # publishing waits once this many frames are unacknowledged
+# Publishers wait once this many frames are unacknowledged.
+MAX_FRAMES: Final = 512
 
 
 class OwnFrame:
@@ -541,8 +551,10 @@ class OwnFrame:
 
     def __init__(self, first: int) -> None:
         self.first = first
-        self._waiting = 0  # the number of links that have not sent the frame yet
-        self._sent: dict[Outbox, int] = {}  # the frame's record number on each link that has not acknowledged it
+        # This counts the links on which the frame is still queued.
+        self._waiting = 0
+        # This maps each link that has sent the frame, and awaits the acknowledgement, to the frame's record number.
+        self._sent: dict[Outbox, int] = {}
         # These links are no longer waited for, but a late acknowledgement from one of them still counts.
         self._given_up: dict[Outbox, int] = {}
         self._has_any_ack = False
@@ -604,7 +616,11 @@ class OwnBroadcasts:
 
     @property
     def waiting_bytes(self) -> int:
-        """The bytes that are queued for neighbours. At ``MAX_FRAMES`` this is a full window, to block publishers."""
+        """The bytes that are queued for neighbours.
+
+        Once ``MAX_FRAMES`` frames are unacknowledged, this reports a full flow control window instead, to block
+        publishers.
+        """
         return self._held_bytes if len(self._frames) < MAX_FRAMES else self._window_bytes
 
     @property
@@ -648,7 +664,8 @@ class NeighbourLink:
 
     def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
-        self.is_held_back = False  # the neighbour is stalled, so nothing more is sent to it
+        # This is true while sending is paused, because the neighbour has stopped accepting messages.
+        self.is_held_back = False
         self._runtime = runtime
         self._route = Route(link, Kind.TREE, 0, 0, 0, 0, 0)
         self._queue: deque[_Waiting] = deque()
@@ -705,7 +722,7 @@ class NeighbourLink:
 
     @property
     def is_over(self) -> bool:
-        """Whether the session has ended: what was sent last may be lost."""
+        """Whether the link's session has ended, in which case the last messages may have been lost."""
         return self.link.closed is not None
 
     @property

@@ -27,12 +27,14 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-# These limits apply to each buffer and to each agent's pending messages. They allow as many keys as a group retains by
-# default, and the bytes of ten 4K images. Buffers share their payloads, and do not copy them.
+# These two limits apply to the messages that wait for one ``newest=True`` subscriber, on either node. They allow as
+# many keys as a group retains by default, and the bytes of ten 4K images. Subscribers share payloads without copying.
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
-MAX_SUBSCRIPTIONS: Final = 10_000  # limits the memory that peers can make this node use
-MESSAGE_BYTES: Final = 32  # the overhead of a message in a batch, besides its payload, group and key
+# Subscriptions are limited, so that peers cannot exhaust this node's memory.
+MAX_SUBSCRIPTIONS: Final = 10_000
+# A message takes this many bytes in a batch, in addition to its payload, group and key.
+MESSAGE_BYTES: Final = 32
 
 
 def subject_of(message: LatestMessage) -> Subject:
@@ -66,7 +68,10 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
 
 
 class LatestMessages:
-    """The latest message for each subject (group, publishing agent and key). A replacement keeps the queue position."""
+    """A queue with the latest message of each subject, which is a (group, publishing agent, key) tuple.
+
+    A newer message takes over the queue position of the message that it replaces.
+    """
 
     __slots__ = ("by_subject", "size")
 
@@ -124,7 +129,8 @@ class ConflationBuffer:
     def take_round(self) -> tuple[list[LatestMessage], int]:
         """Remove and return the next batch to send: a frame's worth of small messages, or one large message.
 
-        The second result says how many of the subjects in ``asked`` the batch answers.
+        If the subscriber has asked for updates of specific subjects (``asked``), the batch is limited to those
+        subjects. The second result then says how many of them were checked, counting from the first. Otherwise it is 0.
         """
         asked = self.asked
         self.asked = []

@@ -69,9 +69,11 @@ from zmesh.security.policy.rules import Act
 STALE_S: Final = 0.03
 # Before delivering a stale message, this node asks the publisher for a newer one, and waits this long for the reply.
 REFRESH_TIMEOUT_S: Final = 0.25
-# The round-trip estimate is multiplied by this with each ordinary batch, so that one slow reply is forgotten.
+# The estimated round-trip time to a publisher shrinks by this factor with each batch that brings no new measurement.
+# Otherwise, one slow reply would inflate the estimate forever.
 RTT_DECAY: Final = 0.8
-# After the agent has taken this many other messages, a conflated message is queued even in a busy mailbox.
+# A ``newest=True`` message normally waits outside the mailbox until the agent is free. Once this many other messages
+# have gone first, it is put into the mailbox anyway, so that it does not starve.
 MAX_PASSED_OVER: Final = 2
 
 
@@ -91,12 +93,13 @@ class ConflatedFeed:
     )
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
-        """``topic`` is empty if the publisher runs an earlier version, which sends every message unrequested."""
+        """``topic`` is empty if the publisher's zmesh version predates ``newest=True``, and so sends every message."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
-        self.needs_request = False  # the publisher is waiting for this node to request the next batch
+        # This is true while the publisher is waiting for this node to request the next batch.
+        self.needs_request = False
         # This node has asked the publisher for newer messages of each (group, agent, key) here, and has no reply yet.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
@@ -115,11 +118,15 @@ class PendingLatest:
 
     def __init__(self) -> None:
         self.waiting = LatestMessages()
-        self.fresh_at: dict[Subject, float] = {}  # when each waiting message was last known to be the newest
+        # For each waiting message, this is the last time at which the publisher was known to have no newer message.
+        self.fresh_at: dict[Subject, float] = {}
 
 
 class InFlightCredit:
-    """Counts the bytes of the message that an agent has not finished, and wakes the subscriber on their release."""
+    """Tracks the size of the message that an agent is still handling.
+
+    The mailbox calls ``release`` when the agent has finished, which prompts the subscriber to deliver the next message.
+    """
 
     __slots__ = ("_subscriber", "held_bytes")
 
@@ -142,7 +149,8 @@ class ConflatingSubscriber:
 
     def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
         self.agent_id = mailbox.agent_id
-        self.topics: dict[bytes, int] = {}  # the number of retained messages wanted, by subscribed topic
+        # This maps each subscribed topic to the number of retained messages that the agent has asked for.
+        self.topics: dict[bytes, int] = {}
         self.served_at = -inf
         self._runtime = runtime
         self._unicast = unicast
@@ -154,11 +162,13 @@ class ConflatingSubscriber:
         # This has the highest message number seen for each subject, to drop duplicates. A message can arrive both live
         # and as a retained message, or, if it is urgent, over both the link and the PUB socket.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        self._passed_over = 0  # how many other messages the agent has taken ahead of the conflated ones
+        # This counts the other messages that the agent has taken while a ``newest=True`` message was waiting.
+        self._passed_over = 0
         # This counts the consecutive deliveries during which a message of lower priority was waiting. When it reaches
         # ``FAIRNESS_INTERVAL``, the lowest priority is served first, so that it does not starve.
         self._overtaken = 0
-        self._awaits_refresh = False  # the next message waits until the publisher has confirmed that it is the latest
+        # This is true while delivery is paused, because the publisher was asked whether it has a newer message.
+        self._awaits_refresh = False
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
@@ -260,7 +270,10 @@ class ConflatingSubscriber:
         return False
 
     def _is_ready(self) -> bool:
-        """Whether the agent can take a message now, or has already taken ``MAX_PASSED_OVER`` others first."""
+        """Whether a message may be put into the agent's mailbox now.
+
+        That is the case if the agent is free, or has taken ``MAX_PASSED_OVER`` other messages while this one waited.
+        """
         if not self._mailbox.is_occupied:
             self._passed_over = 0
             return True
@@ -410,7 +423,7 @@ class ConflatingSubscribers:
         return topic
 
     def leave(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> bool:
-        """Remove an agent from a group. Returns whether it was the last one there."""
+        """Remove an agent from a group. Returns whether it was this node's last ``newest=True`` member of the group."""
         subscriber = self._by_agent.get(agent_id)
         if subscriber is None or topic not in subscriber.topics:
             return False
@@ -479,8 +492,8 @@ class ConflatingSubscribers:
         """Stop sending requests to a publisher that is gone. Its waiting messages are still delivered."""
         for feed in self._feeds.pop(node_id, {}).values():
             feed.needs_request = False
-            # Pretend that a refresh request is pending and has timed out. ``_ensure_fresh`` then sends no new request,
-            # and delivers stale messages without waiting for a reply.
+            # Pretend that a request for newer messages has been sent and has timed out. ``_ensure_fresh`` then delivers
+            # stale messages immediately, instead of asking the departed publisher.
             feed.refreshing = [("", 0, "")]
             feed.refresh_sent_at = -inf
 
@@ -565,7 +578,10 @@ class ConflatingSubscribers:
         return topic == next(one for one in subscriber.topics if one in matching)
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
-        """Conflate a frame locally, because its publisher runs an earlier version that sends every message."""
+        """Pass only the latest messages of a frame to the ``newest=True`` agents.
+
+        Publishers normally do this filtering, but an older version of zmesh sends every message.
+        """
         group = origin.group or ""
         node_id = origin.node_id
         subscribers = self.of(group)

@@ -56,9 +56,11 @@ _TYPE = MessageType.BROADCAST
 _RANK = MessagePriority.NORMAL
 
 BROADCAST_TOPIC: Final = b"*\0"
-GROUP: Final = b"g"[0]  # the first byte of a group's topic
-PATTERN: Final = b"p"[0]  # the first byte of a pattern's topic, on which nothing is published
-CONFLATED: Final = b"n"[0]  # the first byte of a ``newest=True`` topic, whose messages arrive over the link
+# A topic's first byte says whether it stands for a group, a wildcard pattern, or a ``newest=True`` subscription.
+# Nothing is published on a pattern's topic, and ``newest=True`` messages normally arrive over the link.
+GROUP: Final = b"g"[0]
+PATTERN: Final = b"p"[0]
+CONFLATED: Final = b"n"[0]
 
 
 def topic_of(group: str | None) -> bytes:
@@ -85,7 +87,7 @@ def group_of(topic: bytes) -> str | None:
     return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
 
 
-# This limits the cache of each topic's local receivers. It equals the number of topics that are tracked per peer.
+# The local receivers of at most this many topics are cached. A node tracks equally many topics for each peer.
 MAX_FOUND: Final = 20_000
 
 
@@ -209,7 +211,7 @@ class Newcomers:
 
 
 class LateJoiner(Protocol):
-    """Holds live messages back for an agent that gets retained ones first."""
+    """Delays new messages for an agent that has just joined, until the agent has received the retained messages."""
 
     def take_live(self, batch: Batch, first: int) -> int: ...
 
@@ -264,7 +266,7 @@ class LocalMembers:
         return topic
 
     def leave(self, agent_id: int, topic: bytes) -> bool:
-        """Remove an agent from a group. Returns whether it was the last one there."""
+        """Remove an agent from a group. Returns whether it was the group's last member on this node."""
         members = self._members.get(topic)
         if members is None or agent_id not in members:
             return False

@@ -27,9 +27,10 @@ from zmesh.security.policy.rules import Act
 
 T = TypeVar("T")
 
-# An observer sees a burst of up to this size in full. A larger queue would add latency on a slow link.
+# This many bytes can be queued for an observer before messages are skipped. A larger queue would add latency on a slow
+# link.
 QUEUE_BYTES: Final = 8 * 1024 * 1024
-# Each message counts this much more than its size, which limits a queue to about 30,000 messages.
+# This overhead is added to the size of each queued message, which limits a queue to about 30,000 messages.
 MESSAGE_BYTES: Final = 256
 # A publisher sends this many bytes to an observer before it waits for an acknowledgement.
 WINDOW_BYTES: Final = 128 * 1024
@@ -209,8 +210,8 @@ class ObserverFeed:
 class ObserverFeeds:
     """The observers of what this node publishes.
 
-    An observer is not a subscriber of a topic, so it takes no part in flow control or receipts. Its feed only keeps
-    references to frames that were encoded anyway, so a skipped message costs no CPU time and no bandwidth.
+    An observer is not a subscriber of a topic, so publishers and receipts never wait for it. Its queue only keeps
+    references to frames that were already encoded, so a skipped message costs no CPU time and no bandwidth.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:

@@ -39,7 +39,8 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
-# The reader formats each message on the node's event loop, so it yields to the loop after this many.
+# ``Observer.read`` yields to the event loop after this many messages. Its caller formats each message on that loop, and
+# would otherwise block the node during a burst.
 MESSAGES_PER_TICK: Final = 32
 NEWCOMER_POLL_S: Final = 0.05
 
@@ -89,8 +90,9 @@ class Observer:
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
         """Pass the messages in the agent's mailbox on to the observer's reader.
 
-        The mailbox gets broadcasts, durable messages, and messages from nodes that are too old to support observers. A
-        slow reader may skip these, but never a direct message, nor a durable one if ``keeps_durable`` is set.
+        The mailbox gets broadcasts, durable messages, and messages from nodes that are too old to support observers. If
+        the reader is slow, these may be skipped. Messages sent directly to the agent are never skipped, and neither are
+        durable messages if ``keeps_durable`` is set.
         """
         async for message in mailbox:
             is_direct = message.group is None and message.to_agent is not None
@@ -229,7 +231,7 @@ class Observers:
         return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
 
     async def announce(self, node_id: str) -> None:
-        """Send the requests of all observers to a publisher, and wait until it has them or the session ends."""
+        """Tell a publisher which groups this node observes, and wait for its acknowledgement or the session's end."""
         with suppress(PeerLost):
             for observer in self.by_id.values():
                 self._unicast.send_control(node_id, observer.request)

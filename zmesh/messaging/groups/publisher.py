@@ -3,12 +3,13 @@
 ``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriber.py``
 receives what peers publish.
 
-In a *small* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n
-connections for each of n nodes. There, broadcasts are forwarded along trees (``broadcast_trees.py``), and a node with
-agents in groups subscribes only to nodes whose membership records say that they publish to groups. Before its first
-publication to a group, a node announces that it publishes. Then it waits until all others have subscribed or declined,
-or until a timeout. It also does so in a small mesh, for two reasons: nodes may disagree on the size of the mesh, and
-when the mesh grows, new nodes learn from the records whom to subscribe to.
+In a *small* mesh, of up to 32 members, every node subscribes to every other. A larger mesh is called *wide*, and would
+need too many connections for that. In a wide mesh, broadcasts are forwarded along trees (``broadcast_trees.py``). A
+node subscribes only if it has agents in groups, and only to peers whose membership records say that they publish.
+
+Before its first publication to a group, a node therefore announces that it publishes. Then it waits until all other
+nodes have subscribed or declined, or until a timeout. Nodes make this announcement in a small mesh too, because some
+peers may already consider the mesh wide, and because the mesh may grow later.
 """
 
 from __future__ import annotations
@@ -82,8 +83,10 @@ from zmesh.transport.interfaces import BroadcastSigning, PeerAddress
 
 logger = logging.getLogger("zmesh.publish")
 
-GROUP_TIMEOUT_S: Final = 2.0  # how long joining and leaving wait for the peers to confirm
-MAX_GROUPS: Final = 10_000  # limits the groups in use, since each takes a few kB here and at every subscriber
+# Joining or leaving a group waits this long for the peers to confirm.
+GROUP_TIMEOUT_S: Final = 2.0
+# A node can publish to this many groups at once. Each takes a few kB on this node and on every subscriber.
+MAX_GROUPS: Final = 10_000
 # Once ``MAX_GROUPS`` is reached, unused groups are looked for at this interval.
 ROOM_INTERVAL_S: Final = 0.1
 # A publisher waits this long for its peers to subscribe, which allows for many round trips and handshakes.
@@ -94,7 +97,8 @@ FIRST_TIMEOUT_S: Final = 10.0
 # In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
 FEW_MEMBERS: Final = 8
 CHECK_INTERVAL_S: Final = 0.05  # the timer resolution for reminders and retries, which wait 0.2 s or more
-# A busy publisher yields to the event loop this often, so that large and ``newest=True`` messages are sent.
+# A busy publisher pauses at this interval and yields to the event loop. Large and ``newest=True`` messages are sent in
+# the background, and would otherwise be delayed.
 PAUSE_S: Final = 0.002
 # Each such pause lasts this many loop iterations. That is enough to read a ``newest=True`` subscriber's request, pick
 # its messages, and send them from a new task.
@@ -146,7 +150,11 @@ class Groups:
         announce_publisher: Callable[[], None],
         peers: InitialSync,
     ) -> None:
-        """The ``announce_*`` callbacks tell the mesh an agent's queue groups, and that this node is a publisher."""
+        """Create the publish/subscribe components of a node.
+
+        ``announce_agent(agent_id)`` tells the mesh which queue groups an agent has joined. ``announce_publisher()``
+        tells the mesh that this node publishes.
+        """
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._mailboxes = plane.mailboxes
@@ -158,7 +166,8 @@ class Groups:
         self.trees = BroadcastTrees(
             runtime, plane.dispatcher, links, self._members, signer, self._broadcasts_progressed
         )
-        self._away: dict[str, None] = {}  # peers that are dead or have left
+        # These peers are dead or have left the mesh.
+        self._away: dict[str, None] = {}
         self._unicast = unicast = UnicastChannel(runtime, links)
         self.publisher = Publisher(plane, self._members, unicast, self.trees, self._away)
         self._conflating_publisher = self.publisher.conflating_publisher
@@ -190,7 +199,8 @@ class Groups:
         self._has_few_members = True
         self._is_client = False
         self._is_announced = False
-        self._has_begun = False  # whether this node has published to a group before
+        # This becomes true once the node's first publication has finished waiting for the peers to subscribe.
+        self._has_begun = False
         plane.dispatcher.register_topic_controls(self._receive_controls)
         runtime.timers.add(self.publisher.tick, CHECK_INTERVAL_S)
         runtime.timers.add(self.subscriptions.tick, CHECK_INTERVAL_S)
@@ -557,8 +567,8 @@ class Groups:
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns the subscription at each live peer.
 
-        Runs as a loop callback because it may start handlers. Each handler is a task, and cannot be started from inside
-        another task.
+        The work runs in a loop callback, because delivering retained messages may start handlers. Each handler is a
+        task that starts immediately, which is not possible from inside another task.
         """
         subscribed: asyncio.Future[list[TopicFeed]] = self._runtime.loop.create_future()
 
@@ -637,7 +647,7 @@ class Groups:
                 )
 
     def _unsubscribe(self, agent_id: int, group: str) -> list[str]:
-        """Leave a group. Returns the peers that must learn of it."""
+        """Remove an agent from a group. Returns the peers that must be told that this node has unsubscribed."""
         to_notify = self._remove_member(agent_id, topic_of(group)) or self._remove_member(
             agent_id, conflated_topic_of(group)
         )
@@ -711,7 +721,8 @@ class Groups:
         """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it.
 
         In a mesh of up to ``FEW_MEMBERS``, nodes subscribe in advance. In a larger mesh, they subscribe only to peers
-        that publish. In a wide mesh, where broadcasts need no subscription, a local agent must also be in a group.
+        that publish. In a very large (wide) mesh, broadcasts arrive along trees, so this node subscribes to those peers
+        only while one of its agents is in a group.
         """
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
@@ -822,10 +833,12 @@ class Groups:
 
 # -- all topics, and their subscribers ---------------------------------------------------------------------------------
 
-MAX_TOPICS_FOR_PEERS: Final = 10_000  # limits the topics that peers can create by subscribing
-SPARE_TOPICS: Final = 5000  # at least this many topics are created between searches for unused ones
-# For this many evicted topics, the publisher remembers the next message number. A subscriber can remember its position
-# in equally many topics (``MAX_TOPICS_PER_PEER``).
+# A peer's subscription creates a new topic only while this node has fewer topics than this.
+MAX_TOPICS_FOR_PEERS: Final = 10_000
+# At least this many topics are created between two searches for unused topics.
+SPARE_TOPICS: Final = 5000
+# The publisher remembers the next message number of this many evicted topics, so that their numbering can continue. The
+# limit matches ``MAX_TOPICS_PER_PEER``, the number of topics that a subscriber tracks for each publisher.
 MAX_PAST_TOPICS: Final = 20_000
 # To enforce policy changes, the publisher remembers up to this many groups that each node has subscribed to. A node
 # with more is treated as a subscriber of all groups.
@@ -834,7 +847,8 @@ MAX_GRANTED: Final = 100
 # subscribes again if it is still running.
 MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
-# Control messages about a wildcard subscription carry this dummy position, since a pattern has no messages of its own.
+# Every topic control message has a message number (its ``position``). A wildcard pattern has no messages of its own, so
+# its control messages use this placeholder.
 NOTHING_PUBLISHED: Final = 1
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 FROM_SUBSCRIBERS: Final = (
@@ -864,7 +878,8 @@ class Publisher:
     ) -> None:
         """``away`` has the peers that are dead or have left."""
         self._away = away
-        self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
+        # Broadcasts wait for these nodes, which have joined the mesh but have not subscribed yet.
+        self.awaited: dict[str, None] = {}
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._large = LargeMessages(runtime, links, unicast, away)
@@ -875,7 +890,8 @@ class Publisher:
         )
         self.observers = ObserverFeeds(runtime, links, unicast, away)
         self._topics: dict[bytes, PublishedTopic] = {}
-        self.published: dict[str | None, PublishedTopic] = {}  # the topics that local agents have published to
+        # These are the topics that local agents have published to, by group name. The key None stands for broadcasts.
+        self.published: dict[str | None, PublishedTopic] = {}
         self._tidy_at = SPARE_TOPICS
         # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
         # again, message ids would repeat, and subscribers could drop new messages as duplicates.
@@ -886,8 +902,10 @@ class Publisher:
         self._patterns = PatternSubscribers()
         # This maps each topic that may have unacknowledged messages to the time of its next check.
         self._behind: dict[PublishedTopic, float] = {}
-        self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
-        self._forbidden: dict[str, dict[str, None]] = {}  # the groups and patterns that a policy has revoked, by node
+        # These nodes have said that they will not subscribe to broadcasts, so publishing does not wait for them.
+        self._declined: dict[str, None] = {}
+        # For each node, these are the groups and patterns from which a policy change has unsubscribed it.
+        self._forbidden: dict[str, dict[str, None]] = {}
         # These are the groups that each node was allowed to subscribe to. They are kept after the node unsubscribes,
         # because the PUB socket may still be sending them, which matters if a new policy forbids them.
         self._granted: dict[str, dict[str, None]] = {}
@@ -1016,7 +1034,7 @@ class Publisher:
             topic.update_room()
 
     async def wait_for_subscribers(self, timeout_s: float) -> None:
-        """Wait until all nodes have subscribed. After ``timeout_s``, stop waiting for the others."""
+        """Wait until all nodes have subscribed, or give up on the missing nodes after ``timeout_s``."""
         try:
             async with asyncio.timeout(timeout_s):
                 while self.awaited:
@@ -1172,8 +1190,8 @@ class Publisher:
         """Forget the subscriptions of a node's earlier incarnation.
 
         A node can get a new incarnation without restarting, and then still needs its wildcard and ``newest=True``
-        subscriptions. So this asks it for its position in each of them (a TAIL message). If the node reports a
-        position, the subscription is restored.
+        subscriptions. To find out, this method sends a TAIL message, which asks for an acknowledgement, for each such
+        subscription. If the node acknowledges, the subscription is restored.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -1184,7 +1202,7 @@ class Publisher:
     # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
 
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
-        """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
+        """Add a node's wildcard or ``newest=True`` subscription. Returns False if there are too many subscriptions."""
         pattern = group_of(name) or ""
         is_conflated = name[0] == CONFLATED
         if not (
@@ -1267,7 +1285,7 @@ class Publisher:
             self._patterns.discard(node_id, pattern)
 
     def tick(self, now: float) -> float:
-        """Remind subscribers that lack messages, and stop waiting for those that stay behind."""
+        """Ask subscribers for overdue acknowledgements, and stop waiting for subscribers that lag for too long."""
         for node_id, name in self._large.progressing():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
@@ -1276,8 +1294,8 @@ class Publisher:
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
             else:
-                # A message that is published later may need a check before ``due``. Its deadline is at least
-                # ``TAIL_WAIT.first_s`` from now, so checking again by then is early enough.
+                # Check the topic again within ``TAIL_WAIT.first_s``, even if ``due`` is later. Publishing does not
+                # reschedule the check, and a new message's acknowledgement can be overdue after that time.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S

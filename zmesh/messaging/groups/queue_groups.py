@@ -30,7 +30,8 @@ from zmesh.registry.registry import Registry
 logger = logging.getLogger("zmesh.messages")
 
 
-MAX_UNHANDLED: Final = 4096  # publishers wait while this many messages to queues are unhandled
+# Publishers wait while this many messages to queue groups are unhandled.
+MAX_UNHANDLED: Final = 4096
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
 
@@ -57,13 +58,16 @@ class Queues:
         self._requests = requests
         self._append = append
         self._status = status
-        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # the messages in flight, by outbox and record number
-        self._unasked: dict[Outbox, list[int]] = {}  # the records whose outcome has not been requested yet
+        # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
+        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
+        # A receiver reports a message's outcome only on request. These record numbers still need such a request.
+        self._unasked: dict[Outbox, list[int]] = {}
         # Each destination's last group and route are cached for one loop iteration, so that messages can be batched.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
-        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers that wait because of ``MAX_UNHANDLED``
+        # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
+        self._waiting: deque[asyncio.Future[None]] = deque()
         status.listeners.append(self)
         runtime.on_close.append(self._close)
 
@@ -135,8 +139,8 @@ class Queues:
             has_to_wait = not has_room(outbox, destination.agent_id)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
-            # Schedule the request for the message's outcome before appending the message. The request is then queued
-            # before the link flushes, and both travel in one frame.
+            # The receiver must be asked to report whether it has handled the message. Schedule that request before
+            # appending the message, so that it is queued before the link flushes, and both travel in one frame.
             self._ask_soon()
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
@@ -162,7 +166,11 @@ class Queues:
             return True
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether the backlog or the message is so large that buffering it for a dead node could block publishers."""
+        """Whether the message is large, or more than half of the ``MAX_UNHANDLED`` limit is in use.
+
+        In either case, members on dead nodes are skipped. A message for such a member waits until the node returns,
+        which could block publishers.
+        """
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
@@ -314,7 +322,8 @@ class QueuedMessage(Struct, eq=False):
     # This is true if this node shut down before it learned whether the message was handled.
     is_abandoned: bool = False
     error: NetworkError | None = None  # set if the message has failed
-    changed: asyncio.Event | None = None  # wakes waiters when the message is redelivered or finished
+    # This event is set when the message is redelivered or finished.
+    changed: asyncio.Event | None = None
 
     def leave_member(self) -> None:
         if self.destination is not None:

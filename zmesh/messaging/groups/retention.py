@@ -54,7 +54,8 @@ class RetentionRules(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with a sequence number
+        # This maps each group name or pattern to (sequence number, retention). Later rules have higher numbers.
+        self._declared: dict[str, tuple[int, T | None]] = {}
         self._index: WildcardIndex[str] = WildcardIndex()
         self._order = count()
 
@@ -67,7 +68,7 @@ class RetentionRules(Generic[T]):
         return max(found, key=lambda declared: declared[0])[1] if found else None
 
     def declare(self, group: str, value: T | None) -> None:
-        """Declare a value for a name or a pattern. This replaces the declarations that it covers."""
+        """Set the rule for a group name or pattern, and remove the earlier rules that it overrides completely."""
         if is_pattern(group):
             wanted = group.split(".")
             for each in [each for each in self._declared if _covers(wanted, each.split("."))]:

@@ -14,12 +14,13 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-# An agent may stall a publisher for this long. After ``LAG_LIMIT_S`` the publisher would stop waiting for the whole
-# node, and healthy agents would miss messages too, so this limit is shorter.
+# An agent may stall a publisher for this long. The limit must be below ``LAG_LIMIT_S``, after which the publisher stops
+# waiting for the whole node. The other agents of the node would then miss messages too.
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
 BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
 CHECK_INTERVAL_S: Final = 0.25
-# An agent accumulates at most this many gaps, one per publisher and group. Further gaps are reported immediately.
+# A slow agent's missed messages are counted per publisher and group, and reported when the agent recovers. Each agent
+# has at most this many counters. Losses that would need another counter are reported immediately.
 MAX_GAPS: Final = 1000
 
 
@@ -30,7 +31,7 @@ class GroupSource(Protocol):
         """Return ``size`` bytes of flow control credit to this source."""
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether this source has been stalled for ``wait_s``, and ``credit`` is one of the causes."""
+        """Whether this source has been stalled for ``wait_s``, at least partly by the agent that holds ``credit``."""
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -41,10 +42,12 @@ class ConsumerCredit(Struct, eq=False):
     """The flow control credit that one agent's unhandled messages from one source are using."""
 
     consumer: Consumer
-    source: GroupSource | None  # None for a slow consumer, whose messages hold no credit
+    # This is None once the agent is marked as slow, because its messages then no longer use the source's credit.
+    source: GroupSource | None
     topic: bytes
     size: int = 0
-    since: float = 0.0  # when ``size`` last rose above zero
+    # This is the time at which ``size`` last rose above zero.
+    since: float = 0.0
 
     def release(self, size: int) -> None:
         consumer = self.consumer
@@ -66,10 +69,13 @@ class Consumer:
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         self.held_bytes = 0
-        self.released_bytes = self.checked_bytes = 0  # the total released so far, and at the last check
+        # These are the total bytes that the agent has handled by now, and by the last periodic check.
+        self.released_bytes = self.checked_bytes = 0
         self.progress_at = 0.0
-        self.lagged_bytes = 0  # ``held_bytes`` when the agent became a slow consumer; 0 if it is not one
-        self.urgent_bytes = 0  # the urgent bytes that a slow consumer has received beyond its limit
+        # This is 0 unless the agent is marked as slow. Then it is the value that ``held_bytes`` had at that moment.
+        self.lagged_bytes = 0
+        # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
+        self.urgent_bytes = 0
         # For each publisher and group, this has the (first number, count) of missed messages not yet reported.
         self.gaps: dict[Origin, tuple[int, int]] = {}
 
@@ -100,8 +106,8 @@ class SlowConsumers:
     ) -> ConsumerCredit | None:
         """Return the credit to charge an agent's next messages to, or None if the agent has no room for them.
 
-        The caller then calls ``hold``, or ``skip`` after None. ``urgent_bytes`` is the size of the messages if they are
-        urgent, and otherwise 0.
+        The caller then charges unhandled messages with ``hold``, or calls ``skip`` if it got None. ``urgent_bytes`` is
+        the size of the messages if they are urgent, and otherwise 0.
         """
         consumer = self._consumers.get(agent_id)
         if consumer is None:

@@ -70,7 +70,8 @@ logger = logging.getLogger("zmesh.publish")
 
 # -- all subscriptions of this node ------------------------------------------------------------------------------------
 
-COPIED_BYTES: Final = 2048  # below this size, copying a frame is faster than creating a memoryview
+# Below this size, copying a frame is faster than creating a memoryview.
+COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This limits the topics that a peer can make this node track. It is twice the number that a node may publish to.
@@ -104,7 +105,8 @@ class Subscriptions:
     ) -> None:
         """``tree_position(node_id, incarnation)`` returns the number of the next broadcast expected from a peer.
 
-        A subscription starts there when it takes over from the broadcast trees. None means that they delivered nothing.
+        When broadcasts switch from the trees to PUB/SUB, the new subscription starts at that number. The callback
+        returns None if the trees have delivered no broadcast from the peer.
         """
         self._runtime = runtime
         self._links = links
@@ -112,11 +114,13 @@ class Subscriptions:
         self._conflating_subscribers = conflating_subscribers
         self._observers = observers
         self._tree_position = tree_position
-        self._hears_broadcasts = True  # False while broadcasts arrive along trees instead of subscriptions
+        # This is false in a large mesh, where broadcasts arrive along trees instead of through subscriptions.
+        self._hears_broadcasts = True
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
-        self.unreported: dict[TopicFeed, None] = {}  # the subscriptions that need to send an acknowledgement
+        # These subscriptions need to send an acknowledgement to their publisher.
+        self.unreported: dict[TopicFeed, None] = {}
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         unicast.register(LargeRepair, self._receive_large)
@@ -147,7 +151,8 @@ class Subscriptions:
     ) -> None:
         """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
 
-        ``supports_conflation`` is False for an earlier version, which sends every message: they are conflated here.
+        ``supports_conflation`` is False if the peer's version of zmesh predates ``newest=True``. Such a peer sends
+        every message, and this node drops the superseded messages itself.
         """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
@@ -166,8 +171,8 @@ class Subscriptions:
             supports_observers,
         )
         self._announce_observers(peer)
-        # ``reversed`` puts the broadcast topic last. When a publisher sees the subscription to broadcasts, it assumes
-        # that all of this node's group subscriptions have arrived.
+        # Subscribe to broadcasts last, which ``reversed`` ensures. When a publisher sees the subscription to
+        # broadcasts, it assumes that all of this node's group subscriptions have arrived.
         for topic in (
             *self._conflating_subscribers.by_topic,
             *reversed(self._members.topics),
@@ -315,7 +320,7 @@ class Subscriptions:
         self.replays.drop([r for r in self.replays.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
 
     def unsubscribe_unused(self, topic: bytes) -> list[str]:
-        """After the last agent here has left a group or a pattern, unsubscribe from what no agent receives any more.
+        """Unsubscribe from the topics that are no longer needed after the last local agent has left ``topic``.
 
         Returns the live peers, which must be notified.
         """
@@ -371,7 +376,9 @@ class Subscriptions:
         now = self._runtime.clock()
         record_group = record_groups[0]
         if self._newcomers.postpone(now, feed.origin, record_groups):
-            return  # treat the frame as lost, so that it is sent again
+            # The sending agent is not in the registry yet, so the policy cannot be checked. Drop the frame: the
+            # publisher will retransmit it.
+            return
         if body is not None:
             record_group.payloads[0] = body
             size = size + len(body)
@@ -472,7 +479,10 @@ class Subscriptions:
             return None
 
     def _forget_idle(self, peer: PeerSubscription) -> None:
-        """Evict idle subscriptions that only a wildcard needs. Publishers announce a group again on its next use."""
+        """Evict the idle subscriptions to groups that agents receive only through a wildcard pattern.
+
+        When such a group is used again, its publisher announces it, and this node resubscribes.
+        """
         now = self._runtime.clock()
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         joined.update(self._observers.members.topics)
@@ -822,7 +832,7 @@ class TopicFeed:
         clock: Callable[[], float],
         supports_conflation: bool,
     ) -> None:
-        # If this is true, the publisher conflates, and sends the latest messages over the link.
+        # This is true if the publisher supports ``newest=True``, and so drops superseded messages before sending.
         self.supports_conflation = supports_conflation
         self.is_subscribed = True
         self.node_id = node_id
@@ -830,11 +840,13 @@ class TopicFeed:
         self.topic = topic
         self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
         self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
-        self.replays: dict[int, RetainedReplay] = {}  # the replays of retained messages in progress, by agent
+        # This maps the id of each agent that is still fetching retained messages to that transfer.
+        self.replays: dict[int, RetainedReplay] = {}
         self.is_confirmed = False  # the publisher has answered the subscription
         # ``join`` waits for this event, which is set when the publisher confirms the subscription or goes away.
         self.answered = asyncio.Event()
-        self.was_forbidden = False  # a policy forbade the group, and the messages of that period are still missing
+        # This is true if a policy has forbidden the group, and the messages published meanwhile are still missing.
+        self.was_forbidden = False
         self._report_later = report_later
         self._clock = clock
         self._full_since = inf
@@ -885,7 +897,7 @@ class RetainedReplays:
     def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
         """Request the last retained messages of one publisher for an agent. Does nothing if ``last`` is 0.
 
-        With ``missed``, the agent gets only those with these numbers.
+        If ``missed`` is given, the agent gets only the retained messages whose numbers are in that range.
         """
         before = feed.replays.get(agent_id)
         if not last or feed.topic[0] != GROUP or (before is not None and not before.done.is_set()):
@@ -949,10 +961,10 @@ class RetainedReplays:
 
 
 class RetainedReplay:
-    """Gets the messages that one publisher has retained of a group, for one agent. Until then, live messages wait here.
+    """Fetches a group's retained messages from one publisher for one agent, and holds back new messages meanwhile.
 
-    ``is_new`` says that the agent has not received the group before. Then all messages that were published before the
-    publisher's answer are marked as retained, even those that arrive live after the answer.
+    ``is_new`` is true if the agent was not receiving the group before. In that case, every message published before the
+    publisher answered the request is marked as retained, even if it arrives through the live subscription.
     """
 
     def __init__(
@@ -974,7 +986,8 @@ class RetainedReplay:
         self.feed = feed
         self.node_id = feed.node_id
         self.agent_id = agent_id
-        self.done = asyncio.Event()  # the agent has the retained messages, or will not get them
+        # This event is set when the agent has received the retained messages, or the transfer was abandoned.
+        self.done = asyncio.Event()
         self._runtime = runtime
         self._links = links
         self._mailboxes = mailboxes
@@ -1001,7 +1014,7 @@ class RetainedReplay:
             self.machine.begin(self._runtime.clock(), next(iter(self._deferred), expected))
 
     def receive(self, page: RetainedPage) -> None:
-        """Deliver the retained messages in ``page`` that this agent needs. Another agent may have requested it."""
+        """Deliver the retained messages in ``page`` that this agent needs, even if another agent requested the page."""
         may_publish = self._runtime.access.may_publish
         node_id = self.node_id
         group = self.feed.origin.group
@@ -1055,7 +1068,10 @@ class RetainedReplay:
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Unregister this replay, unless the agent must still get message ``number`` marked as retained."""
+        """Unregister this replay once the next live message, ``number``, has reached ``retained_until``.
+
+        Until then, live messages must pass through the replay, which marks them as retained.
+        """
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 

@@ -88,8 +88,10 @@ from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")
 
-MAX_PATTERNS_PER_NODE: Final = 1_000  # limits the cost of matching each new group against a peer's patterns
-# From this many topics per tick, batching their frames is cheaper than sending a packet for each.
+# A peer can subscribe to this many wildcard patterns. The limit bounds the cost of matching each new group.
+MAX_PATTERNS_PER_NODE: Final = 1_000
+# If at least this many topics have new messages in one loop iteration, their frames are batched and sent over the
+# links. That is cheaper than sending a packet for each topic on the PUB socket.
 MANY_TOPICS: Final = 8
 # If a full frame has at least ``BURST_MESSAGES`` messages, the next frame may be larger. That saves CPU time, because
 # each frame wakes every subscriber. The larger frames are sized so that ``BURST_FRAMES`` of them fit into the default
@@ -113,7 +115,8 @@ class FlushBatch:
         self.timestamp = runtime.wall_ms()
         # The frames are keyed by the subscribing node's id.
         self.frames: dict[str, list[bytes]] = {}
-        self.room_bytes = MAX_NUMBER  # the room left on the most congested link
+        # This many more bytes fit into the most congested link of the batch.
+        self.room_bytes = MAX_NUMBER
 
     def open(self, node_id: str) -> bool:
         """Start collecting frames for a node. Returns False if it is not connected, or its link is congested."""
@@ -241,7 +244,8 @@ class PublishedTopic(SendQueue):
         self._encoding = BYTES
         # These are the numbers of the last frame with at least HIGH priority, and of the last CRITICAL frame.
         self._last_urgent = (0, 0)
-        self._overdrawn_bytes = 0  # the bytes of urgent frames that were sent since the credit ran out
+        # This counts the bytes of urgent frames that were sent since the flow control window became full.
+        self._overdrawn_bytes = 0
         self._next = past.next_record  # the number of the next message
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
@@ -272,7 +276,7 @@ class PublishedTopic(SendQueue):
         return Receipt(self, number)
 
     def end_plain(self) -> None:
-        """Forget the current sender, so that its next message is checked in full instead of taking the fast path."""
+        """Make the next message go through all checks, which the fast path skips while the sender stays the same."""
         self.sender = -1
 
     def append(
@@ -453,7 +457,8 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        # Testing ``_ticket`` first avoids the slower ``waiters``: it is 0 until a sender has had to wait.
+        # Wake the tasks that wait for a receipt or for credit. ``_ticket`` is 0 if no sender has ever had to wait, and
+        # is cheaper to test than ``waiters``.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 
@@ -503,7 +508,8 @@ class PublishedTopic(SendQueue):
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
-        parts.publish_socket.publish(data)  # never waits; a subscriber that lags too far behind misses it
+        # This call never blocks. A subscriber that lags too far behind misses the frame.
+        parts.publish_socket.publish(data)
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
         if direct:
@@ -553,7 +559,7 @@ class PublishedTopic(SendQueue):
                 self._parts.large.send(node_id, self.topic, frame)
 
     def skip_too_large(self, node_id: str, position: int) -> None:
-        """If a subscriber's next message is too large for it, make it count the message as lost and skip it."""
+        """If message ``position`` exceeds a subscriber's size limit, tell the subscriber to skip it as lost."""
         unicast = self._parts.unicast
         if unicast.is_too_large(node_id, self._runtime.max_message_bytes):
             frame = self.machine.large_at(position)
@@ -581,7 +587,7 @@ class PublishedTopic(SendQueue):
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
-        """Send control messages and repairs to subscribers. ``priority`` is that of the repairs."""
+        """Send control messages and retransmissions to subscribers. ``priority`` applies to the retransmissions."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
             self._runtime.timers.wake()
@@ -657,7 +663,10 @@ class PublishedTopic(SendQueue):
             parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
 
     def deliver_retained(self, agent_id: int, last: int) -> None:
-        """Give an agent of this node the last retained messages, except its own and those that it gets live."""
+        """Deliver the last retained messages to a local agent.
+
+        This omits the agent's own messages, and messages that are still queued for normal delivery on this node.
+        """
         mailbox = self._parts.mailboxes.get(agent_id)
         retained = self.retained
         if mailbox is None or retained is None or not last:
@@ -681,7 +690,11 @@ class PublishedTopic(SendQueue):
         return self.machine.has_subscribers
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether local agents hold all credit, and the agent of ``credit`` has finished nothing for ``wait_s``."""
+        """Whether the agent that holds ``credit`` is blocking this topic.
+
+        That is the case if locally unhandled messages fill the flow control window, and the agent has finished no
+        message for ``wait_s``.
+        """
         return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
@@ -696,8 +709,9 @@ class PublishedTopic(SendQueue):
     def _credit(self) -> int:
         """The number of bytes that flow control allows to be sent now.
 
-        Once the window is full, urgent messages may overdraw it by a limited amount, and the result is minus the bytes
-        that they have overdrawn. An ordinary message that overshoots the window does not count against that amount.
+        Once the window is full, a limited amount of urgent messages may still be sent. The result is then zero or
+        negative: -1024 means that 1024 urgent bytes have been sent beyond the window. Ordinary messages never make the
+        result negative, so they cannot use up the allowance for urgent messages.
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
@@ -707,7 +721,7 @@ class PublishedTopic(SendQueue):
         return room if room < room_here else room_here
 
     def credit_wanted(self) -> None:
-        """Do nothing. Subscribers grant credit by reporting their positions, and a timer reminds those that do not."""
+        """Do nothing. Credit returns with the subscribers' acknowledgements, and a timer asks for any that are late."""
 
     @property
     def acked(self) -> int:

@@ -38,15 +38,16 @@ HEADER_BYTES: Final = 40
 class UnicastChannel:
     """Sends unicast messages to nodes, including this one, and dispatches those that arrive by their type.
 
-    A message is a small *header*. A large payload is its *body*, a record of its own directly before the header, so
-    that it need not be copied.
+    Each message has a small *header*, and may have a large payload, its *body*. The body is sent as a separate record
+    directly before the header, which avoids copying it into the header.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
-        self._bodies: dict[str, bytes] = {}  # each node's last body, until its header arrives
+        # This keeps the last large payload from each node, until the header that describes it arrives.
+        self._bodies: dict[str, bytes] = {}
         # This is the largest body that each peer accepts, in bytes. It is 0 for earlier versions, which accept none.
         self.limits: dict[str, int] = {}
         # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
@@ -134,7 +135,8 @@ class LargeMessages:
         # These are the sizes of the unacknowledged frames, by node and topic. The inner key detects duplicates. It is a
         # frame's first message number, a negative number for a retained page, or the leading bytes of a repair.
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
-        self._acked: dict[str, int] = {}  # each link's acknowledged position at the last call of ``progressing``
+        # For each node, this is how far its link's records were acknowledged at the last call of ``progressing``.
+        self._acked: dict[str, int] = {}
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
         """Send a frame, unless it is already in flight. If it cannot be sent now, the subscriber requests it later."""
@@ -145,7 +147,8 @@ class LargeMessages:
         """Retransmit a published frame or a page of retained messages.
 
         If the link has room, the data is added to the link's next frame. Otherwise a background task sends it under
-        flow control. That protects a slow link, whose subscriber may request a whole window of delayed frames at once.
+        flow control. A subscriber may request many frames at once, and sending them all immediately would flood a slow
+        link.
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
@@ -181,7 +184,7 @@ class LargeMessages:
         return [node_id for node_id, _ in self._in_flight]
 
     def progressing(self) -> list[tuple[str, bytes]]:
-        """The nodes and topics with frames in flight whose link has advanced since the last call.
+        """Return the (node, topic) of each transfer whose link has had an acknowledgement since the last call.
 
         Such a subscriber is slow, but not stalled.
         """

@@ -51,8 +51,9 @@ STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
 
-# A record receiver processes one record group. Its third argument is the credit that each record uses, in bytes. It
-# returns how many of the records still hold their credit, and later releases that credit to the ``CreditWindow``.
+# A record receiver processes a batch of records. Its third argument is the flow control credit that each record uses,
+# in bytes. It returns how many records it has not finished with, and later releases their credit to the
+# ``CreditWindow``.
 RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
 # A topic control receiver gets a peer's node id, its topic control messages, and the published frames that it resends.
 TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
@@ -103,8 +104,8 @@ class RecordDispatcher:
     ) -> int:
         """Dispatch a record group whose first record is numbered ``first``.
 
-        Answers go to ``outbox``. Returns how many of the records are still held, with ``credit_bytes`` bytes of credit
-        each, which ``credit_window`` gets back later.
+        Answers go to ``outbox``. Returns how many records are still queued or being handled. As each of them finishes,
+        its ``credit_bytes`` of credit are released to ``credit_window``.
         """
         kind = record_group.kind
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:

@@ -23,8 +23,9 @@ BURST_FRAME_BYTES: Final = 640 * 1024
 # are at most ``BURST_GAP_S`` apart. In a burst, payloads up to ``BUNDLED_BYTES`` wait for the flush and share a frame.
 BUNDLED_BYTES: Final = 512 * 1024
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # The last payload may overfill the frame.
-# Bundles for a peer on this machine grow to this size, because copying into shared memory is cheap compared with
-# sending another frame. Over an encrypted connection, larger bundles are not faster.
+# If the peer is on this machine, a frame with several large payloads (a bundle) may grow to this size. Copying into
+# shared memory is cheap compared with sending another frame. Over an encrypted connection, larger bundles are not
+# faster.
 LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
@@ -122,11 +123,12 @@ class LargePayloadSender:
         if self._clock() <= self._burst_until:
             self._burst_length += 1
         else:
-            # A single pause does not end a burst, because the process may merely have been preempted.
+            # After a pause in a burst, stay just below the threshold, so that the next quick payload resumes the burst.
+            # The process may merely have been preempted. A second pause in a row resets the count.
             self._burst_length = BURST_AFTER - 1 if self._burst_length >= BURST_AFTER else 0
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
-        """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
+        """Send a payload in one piece, and return its record number. In a burst, later payloads may share its frame."""
         if (
             self._burst_length >= BURST_AFTER
             and self.peer_takes_bundles
@@ -148,7 +150,11 @@ class LargePayloadSender:
         return number
 
     def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
-        """Add a payload to the bundle if a burst continues and there is room. Returns its record's number, or 0."""
+        """Add a payload to the bundle, the large payloads that will share the next frame.
+
+        Returns the payload's record number, or 0 if it was not added because no burst is in progress or there is no
+        room.
+        """
         outbox = self._outbox
         number = outbox.next_record
         size = len(payload)
@@ -172,7 +178,7 @@ class LargePayloadSender:
     def _grow_bundle(self, size: int) -> bool:
         """Raise the size limit of a full bundle if the peer is on this machine. Returns whether there is room now.
 
-        The limit is raised only when the bundle is full. Otherwise, small records could fill the large frame.
+        The limit is not raised in advance, because small messages could then fill the enlarged frame.
         """
         if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
             return False
@@ -255,7 +261,8 @@ class LargePayloadSender:
     def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
         """Whether the waiting senders of this priority may send between two chunks of a message to ``mailbox``.
 
-        They may not if one of them needs chunks too, or would overtake that message to the same mailbox.
+        The result is False if any waiting message also needs chunks, since the receiver reassembles one message at a
+        time. It is also False if one is for the same mailbox, where it would arrive out of order.
         """
         whole_bytes = self._congestion.whole_bytes
         return not any(

@@ -73,11 +73,11 @@ BURST_RECORD_BYTES: Final = 512
 # A bundle is several payloads in one buffer, which stays allocated while a handler keeps a memoryview of any of them.
 # When this many bundles are pinned like that, the peer is told to send payloads separately.
 MAX_PINNED_BUNDLES: Final = 3
-# Repairs (published frames resent to one peer) are dropped if there is no connection. Before the first connection, up
-# to this many are kept instead, because a wildcard subscriber gets a topic's first messages as repairs.
+# Repairs are published frames that are resent to one peer. They are normally dropped if there is no connection. Before
+# the first connection, up to this many are kept, because a topic's first messages reach wildcard subscribers this way.
 MAX_EARLY_REPAIRS: Final = 16
-# No sender awaits the acknowledgement of these kinds of records, and a frame in the opposite direction usually follows
-# soon. So the acknowledgement is delayed longer, to be piggybacked on that frame.
+# The acknowledgement of these kinds of records is delayed longer than usual. No sender waits for it, and a frame in the
+# opposite direction usually follows soon, which can carry the acknowledgement.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
@@ -181,7 +181,8 @@ class Link(FrameOutbox):
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
-        # These two flags keep new senders from overtaking woken senders: see ``wake_senders``.
+        # When blocked senders are woken, these two flags make new senders wait until the woken senders have run. That
+        # keeps messages in order: see ``wake_senders``.
         self.is_waking = False
         self._is_budget_open = True
         self._normal_frame_bytes = FRAME_BYTES
@@ -310,7 +311,8 @@ class Link(FrameOutbox):
         """Wake the waiting senders whose messages now fit into the credit and the congestion window.
 
         Woken senders run only in the next tick of the event loop, so a new sender could overtake them. Where order
-        matters, ``budget`` is therefore kept at 0 until then. New senders have to wait, and are woken afterwards.
+        matters, ``budget`` (the bytes that may be appended without waiting) is therefore kept at 0 until then. New
+        senders have to wait, and are woken afterwards.
         """
         waiters = self.waiters
         if not waiters.length or self.is_waking:
@@ -401,7 +403,8 @@ class Link(FrameOutbox):
     # -- sending bare frames, which have no records --------------------------------------------------------------------
 
     def _send_bare(self, flags: int, first: int = 0) -> None:
-        # Acknowledgements count as use, so a node that only receives keeps its connection open.
+        # Mark the connection as used even for an acknowledgement. Otherwise, a node that only receives would close the
+        # connection as idle.
         self.connection.last_used = self._clock()
         controls = self.controls
         if not self.connection.send((self.encode_frame(first, [], flags),)):
@@ -432,8 +435,9 @@ class Link(FrameOutbox):
     def _send_repair_frame(self, repairs: list[bytes], size: int) -> None:
         """Retransmit topic frames to the peer, and count them in the congestion window.
 
-        The peer acknowledges only records, which repairs are not. So a no-op record follows from time to time, and its
-        acknowledgement also frees the window space of the repairs before it.
+        These retransmissions have no record numbers, so the peer does not acknowledge them. To free their space in the
+        window, the link sends a no-op record from time to time. Its acknowledgement covers the retransmissions before
+        it.
         """
         if not self.connection.send((self.encode_frame(0, [], 0, repairs),)) or self.transport.is_local:
             return
@@ -520,11 +524,11 @@ class Link(FrameOutbox):
         return is_settled
 
     def _settle_answers(self, ack: int, limit: int, peer_ms: int) -> None:
-        """Process the acknowledgement that came with answers, after their requesters have run."""
+        """Process the acknowledgement in a frame of replies. ``receive`` defers this until the requesters have run."""
         if self.closed is None:
             now = self._clock()
             self._receive_ack(now, ack, limit, False, peer_ms)
-            # No acknowledgement is due if the next request has already carried it.
+            # Acknowledge the replies, unless a new request has already carried that acknowledgement to the peer.
             is_due = self.inbound.state.ack_at is not None
             if is_due and not self.settle(now):
                 self._table.settle_later(self)
@@ -556,8 +560,8 @@ class Link(FrameOutbox):
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
         sending = self.sending
-        # If frames are being timed, this acknowledgement may resize the congestion window. Check that first, because
-        # ``sending.receive`` removes the acknowledged frames from ``measured``.
+        # ``measured`` has the frames whose delivery time is being measured. If there are any, this acknowledgement may
+        # resize the congestion window. Count them now, because ``sending.receive`` removes the acknowledged frames.
         measured = len(self._congestion.measured)
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
@@ -607,7 +611,10 @@ class Link(FrameOutbox):
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def settle(self, now: float) -> bool:
-        """Send what is due after a batch of input. Returns False if an acknowledgement must still be sent."""
+        """Send the pending records, and the acknowledgement of received frames if it is due.
+
+        Returns False if an acknowledgement is pending but not due yet, so that the caller must call this again later.
+        """
         if self.closed is not None:
             return True
         if self.record_groups or self.controls or self.repairs or self._ack_wanted:
@@ -696,7 +703,10 @@ class Link(FrameOutbox):
         return self.transport.is_connected
 
     def awaits_connection(self, opened_since: float, used_since: float = -inf) -> bool:
-        """Whether messages wait for a new connection, which was opened and last used no earlier than these times."""
+        """Whether messages are waiting for a connection attempt that began at or after ``opened_since``.
+
+        Unacknowledged frames count only if the link was last used at or after ``used_since``.
+        """
         connecting_since = self.connection.connecting_since
         if connecting_since is None or connecting_since < opened_since or self.closed is not None:
             return False
@@ -786,8 +796,9 @@ def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup
 class InboundSession:
     """The receiving side of a peer's sending session.
 
-    The session drops duplicates, reassembles chunks and bundles, and passes records to the dispatcher. As the records'
-    ``CreditWindow``, it returns their credit to the peer. A session outlives its link, so nothing is delivered twice.
+    The session drops duplicates, restores payloads that were split or bundled, and passes records to the dispatcher.
+    When a record has been handled, ``release`` returns its credit to the peer. The session is kept after its link
+    closes, so that resent records are not delivered twice.
     """
 
     __slots__ = (
@@ -862,7 +873,8 @@ class InboundSession:
         held = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
-            # Charge credit by each record group's own size. The frame's average would be too low for large messages.
+            # In a large frame, compute the credit per record separately for each record group. With the average of the
+            # whole frame, large messages would be charged too little.
             if is_large:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # The records' age is subtracted from their TTL. It is the frame's delay at the sender, plus the time spent
@@ -903,7 +915,11 @@ class InboundSession:
             self._pinned_bundles.append(weakref.ref(attachment.obj))
 
     def takes_bundles(self) -> bool:
-        """Whether the peer may send bundles, which it may not while handlers keep memoryviews of too many bundles."""
+        """Whether the peer may send bundles, which are several payloads in one buffer.
+
+        A handler's memoryview of one payload keeps the whole buffer allocated, so this is False while too many are
+        kept.
+        """
         if self._pinned_bundles:
             self._pinned_bundles = [memory for memory in self._pinned_bundles if memory() is not None]
         return len(self._pinned_bundles) < MAX_PINNED_BUNDLES

@@ -111,8 +111,8 @@ class LinkTable:
         link = Link(self, node_id, incarnation, self._last_session, address, inbound)
         self.by_node[node_id] = link
         if inbound is not None and inbound.number and not inbound.is_over:
-            # The peer still uses the session that this node has closed. Send a no-op record to announce the new
-            # session: unlike an empty frame, a record is resent until it arrives.
+            # This node has closed its previous link, but the peer may not know that. Send a no-op record to announce
+            # the new session: unlike an empty frame, a record is resent until it arrives.
             link.append_control(AskOutcome(NO_RECORD))
             self.report_renewed(node_id)
         for callback in self.on_link:
@@ -151,7 +151,10 @@ class LinkTable:
         return self._finder.want(node_id)
 
     def link_connected(self, node_id: str) -> None:
-        """Tell a peer's link that it is connected. A direct callback from the transport would be a reference cycle."""
+        """Tell a peer's link that it is connected.
+
+        The transport calls the table instead of the link, which avoids a reference cycle between transport and link.
+        """
         link = self.by_node.get(node_id)
         if link is not None:
             link.connected()
@@ -168,8 +171,9 @@ class LinkTable:
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        Returns whether the frame was a bare acknowledgement that woke senders. The caller should then read on, so that
-        the senders get the credit of all acknowledgements that have arrived, and need not wait after each frame.
+        Returns True if the frame was only an acknowledgement, and has woken blocked senders. The caller should then
+        read the other available frames before it yields to the event loop. That way, the senders get the credit of all
+        those acknowledgements at once, instead of blocking again after each.
         """
         if not self._timers.is_awake:
             self._timers.wake()
@@ -227,7 +231,7 @@ class LinkTable:
         return None
 
     def _compare_clocks(self, node_id: str, frame: Frame) -> None:
-        """Report a large clock difference. If two peers differ from this node alike, blame this node's clock."""
+        """Report a large clock skew. If two peers show the same skew, report this node's own clock as wrong."""
         age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
         ahead_ms = frame.timestamp + age_ms - self.runtime.wall_ms()
         if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
@@ -336,10 +340,10 @@ class LinkTable:
     def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
         """Free the inbound session of a long-absent peer. If the peer ``may_return``, keep it to detect duplicates.
 
-        A session with a partly received message, which can take 64 MiB, is freed anyway if the peer must have received
-        an acknowledgement. That causes no duplicates: the peer has discarded the acknowledged frames, so it cannot
-        replay the session from the start. If the peer returns, its session is rejected, and its senders get
-        ``PeerLost``.
+        There is one exception, because a partly received message can take 64 MiB. A session with such a message is
+        freed if the peer has sent so much that it must have received an acknowledgement. The peer has then discarded
+        the session's first frames, so it cannot resend them and cause duplicates. If the peer returns, its session is
+        rejected, and its senders get ``PeerLost``.
         """
         inbound = self._closed_sessions.get(node_id)
         if inbound is None:
@@ -399,7 +403,7 @@ class AddressFinder:
         return search.again_at
 
     def forget(self, node_id: str) -> None:
-        """Let the next ``want`` ask at once: the address is known now, or the node has restarted."""
+        """Reset the backoff for a node whose address has been found, so that a later search starts immediately."""
         self._searches.pop(node_id, None)
 
 

@@ -28,8 +28,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.registry.registry import Registry
 
-# These types get a receiver at startup, and not at the first call. After a restart, a reply to a call of the previous
-# process may arrive before this process has made any call.
+# The handlers of these reply types are registered at startup, not at the first call. After a restart, a reply to a call
+# of the previous process may arrive before this process has made any call.
 REPLY_TYPES: Final = (
     ActivityReport,
     AuditReport,

@@ -113,9 +113,10 @@ class Mailbox:
         # If true, a full mailbox drops messages instead of making senders wait. Published messages and messages from
         # this node are then exempt from flow control.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # These count the message bytes of suspended handlers that the node's ``_in_flight`` buffer does not cover.
-        # ``_held_credit_bytes`` is for messages that keep their link's credit because that buffer is full.
-        # ``_unmetered_bytes`` is for messages that are exempt from flow control.
+        # When a handler suspends, its message normally returns its credit, and counts towards the node-wide
+        # ``_in_flight`` buffer instead. These two fields count the bytes of the exceptions. ``_held_credit_bytes`` is
+        # for messages that keep their link's credit because the buffer is full. ``_unmetered_bytes`` is for messages
+        # that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -176,7 +177,11 @@ class Mailbox:
         return current is not None and current.origin is origin and current.first <= number < current.end
 
     def deliver(self, batch: Batch) -> int:
-        """Accept a batch. Returns how many of its messages still hold credit, which is released later, one by one."""
+        """Start the handlers for a batch of messages, or queue the messages.
+
+        Returns how many messages still use their sender's flow control credit. The mailbox releases that credit later,
+        through ``batch.credit_window``.
+        """
         if not self._timers.is_awake:
             self._timers.wake()
         self.delivered += batch.left
@@ -370,7 +375,10 @@ class Mailbox:
         return self._in_flight.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
 
     def _report_handled(self, batch: Batch, before: int) -> None:
-        """Notify waiting senders of the messages that were handled since ``batch.left`` was ``before``."""
+        """Tell the senders that await ``handled()`` which messages of a batch have just been handled.
+
+        ``before`` is the value that ``batch.left`` had before the handlers were started.
+        """
         origin = batch.origin
         find = self._handlers.find
         numbers = range(batch.end - before, batch.end - batch.left)
@@ -421,7 +429,7 @@ class Mailbox:
                 return
 
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
-        """Like ``_run``, for a batch of requests: skip those that were given up, and send the answers."""
+        """Handle a batch of requests like ``_run``, and send the answers. Expired or cancelled requests are skipped."""
         handler = self._handler
         reply_to = batch.reply_to
         deadline = batch.deadline
@@ -460,8 +468,8 @@ class Mailbox:
                     self._finished(batch, work)
                     return
         finally:
-            # Reset the deadline only if no handler has suspended, because the context is then reused for other
-            # handlers. A suspended handler has its own task, whose context ends with it.
+            # If no handler has suspended, this context will be reused for other handlers, so reset the deadline. A
+            # suspended handler has its own task, whose context ends with it.
             if token is not None and work.task is None:
                 DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
@@ -630,7 +638,7 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark requests as cancelled that are still queued, or that the agent has read by iteration."""
+        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -686,8 +694,8 @@ class Mailbox:
 class RunningHandlers:
     """The suspended handlers of a node, which can be looked up and cancelled.
 
-    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels or watches
-    a request before its handler starts, the request's ``Batch`` records that instead.
+    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels a request
+    or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
     """
 
     def __init__(
@@ -699,12 +707,13 @@ class RunningHandlers:
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()
         self.last_started: Mailbox | None = None
-        # Newly suspended handlers are added to ``_by_message`` only when a lookup needs them, which is rare. These
-        # dictionaries serve as ordered sets, because the iteration order of a set would make simulations
-        # irreproducible.
+        # A newly suspended handler is only added to ``unindexed``. It moves to ``_running`` and ``_by_message`` when a
+        # lookup is needed, which is rare. Dictionaries are used instead of sets, because their fixed iteration order
+        # keeps simulations reproducible.
         self.unindexed: dict[RunningHandler, None] = {}
         self._running: dict[RunningHandler, None] = {}
-        # A published message can have several handlers, of which this index has only the last.
+        # This maps a message's (origin, number) to its handler. If several agents are handling the same published
+        # message, only the last handler is listed.
         self._by_message: dict[tuple[Origin | None, int], RunningHandler] = {}
         # The requesters of these handlers want keepalives, which are PROGRESS records.
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}
@@ -765,7 +774,10 @@ class RunningHandlers:
         return ""
 
     async def close(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""
+        """Cancel all handlers except the one in the task ``sparing``, and wait for them to end.
+
+        A second call does not wait again for the handlers that the first call has cancelled.
+        """
         self._index_all()
         tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
         self._running = {work: None for work in self._running if work.task is sparing}
@@ -827,7 +839,8 @@ class RunningHandlers:
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
         """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
 
-        If that node returns, its requesters get ``reason``. An empty reason means that the session has ended for good.
+        If that node returns, its requests fail with ``reason``. An empty reason means that the session has ended
+        permanently, so no answers are sent.
         """
         self._index_all()
         for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
