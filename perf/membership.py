@@ -451,7 +451,7 @@ def main(argv: list[str]) -> int:
             run_interleaved(results, name, contenders, options.runs)
     for name, (real, default_nodes) in REAL.items():
         # These cases occupy the whole machine for minutes, so they run only when named in full.
-        if results.wants(name) and options.case == name:
+        if results.wants(name) and name in options.case:
             nodes = options.nodes or default_nodes
             variant = f"{options.preset}, {nodes} nodes, real, control planes"
             contender = Contender("zmesh", variant, partial(real, nodes, options.preset))

@@ -37,6 +37,7 @@ from harness.runner import (
     Row,
     SideFailed,
     benchmark_parser,
+    is_selected,
     loop_names,
     run_interleaved,
 )
@@ -305,7 +306,7 @@ def measure(options: argparse.Namespace, records: Records) -> None:
         install(package)
     records.describe(packages)
     with made_identity() if packages else nullcontext("") as identity:
-        for case in (case for case in CASES if case.name.endswith(options.case)):
+        for case in (case for case in CASES if is_selected(case.name, options.case)):
             results, loop = Results((), options), loop_names(options.loop)[0]
             records.begin(case.name, command_of(options, case.name))
             participants = list(contenders(case, packages, options.scale, loop, identity))
@@ -316,8 +317,9 @@ def measure(options: argparse.Namespace, records: Records) -> None:
 def run(argv: list[str], description: str) -> int:
     """Measure, and then write the page and the chart if they were requested."""
     options = parse(argv, description)
-    if not any(case.name.endswith(options.case) for case in CASES):
-        sys.exit(f"no case ends in {options.case!r}; there are: {', '.join(case.name for case in CASES)}")
+    for suffix in options.case:
+        if not any(case.name.endswith(suffix) for case in CASES):
+            sys.exit(f"no case ends in {suffix!r}; there are: {', '.join(case.name for case in CASES)}")
     records = Records(options.json)
     try:
         if options.runs:

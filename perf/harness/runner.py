@@ -72,7 +72,8 @@ class Job:
     subscribers: int = 0
     rules: int = 0  # size of the access policy, or 0 for no policy
     number: int = 0  # the index among the processes with the same ``role``
-    pattern: str = ""  # selects a variation of the function that ``role`` names
+    # Some roles can run several workloads, and choose among them by this name.
+    pattern: str = ""
     transport: str = UNIX
     loop: str = ""  # "uvloop", "asyncio", or "" for a process without an event loop
     home: str = ""  # the home directory that the zmesh processes share
@@ -525,8 +526,8 @@ class Goal:
 
     case: str
     metric: str
-    # This selects the baselines whose ``Contender.variant`` starts with it. If it is empty, the goal applies to zmesh's
-    # own result instead of a ratio.
+    # The goal compares zmesh with the baselines whose ``Contender.variant`` starts with this string. With an empty
+    # string, the goal applies to zmesh's own result instead of a ratio.
     against: str
     at_least: float | None = None
     at_most: float | None = None
@@ -558,16 +559,17 @@ class Results:
     def wants(self, case: str) -> bool:
         """Return whether ``--case`` selects the case, and remember its name for the error message."""
         self._offered[case] = None
-        return case.endswith(self._options.case)
+        return is_selected(case, self._options.case)
 
     def finish(self) -> int:
         """Write the ``--json`` file if requested, and return the exit code."""
-        if not self._runs:
-            print(f"no case ends in {self._options.case!r}; there are: {', '.join(self._offered)}", file=sys.stderr)
-            return 2
-        if self._options.json:
+        if self._runs and self._options.json:
             rows = [asdict(row) for case in self._runs for row in (*self.figure_rows(case), *self.ratio_rows(case))]
             self._options.json.write_text(json.dumps(rows, indent=1) + "\n", encoding="utf-8")
+        for suffix in self._options.case or [""]:
+            if not any(case.endswith(suffix) for case in self._runs):
+                print(f"no case ends in {suffix!r}; there are: {', '.join(self._offered)}", file=sys.stderr)
+                return 2
         return 0
 
     def start_run(self, case: str, contender: Contender) -> None:
@@ -614,6 +616,11 @@ class Results:
         return min(len(runs) for runs in self._runs[case].values())
 
 
+def is_selected(case: str, suffixes: Sequence[str]) -> bool:
+    """Return whether the values of ``--case`` select a case. Without that option, all cases are selected."""
+    return not suffixes or case.endswith(tuple(suffixes))
+
+
 def at_least(least: int) -> Callable[[str], int]:
     """Return an argparse type for integers of at least ``least``."""
 
@@ -651,7 +658,9 @@ def script_parser(description: str) -> argparse.ArgumentParser:
 def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> argparse.ArgumentParser:
     """Return a parser with the options that most benchmarks share."""
     parser = script_parser(description)
-    parser.add_argument("--case", default="", help="run only the cases whose name ends in this")
+    parser.add_argument(
+        "--case", action="append", default=[], help="run only the cases whose name ends in this; may be repeated"
+    )
     parser.add_argument(
         "--runs", "--rounds", type=at_least(least_runs), default=runs, help=f"runs per result (default: {runs})"
     )

@@ -19,6 +19,7 @@ from tests.support.real_fixtures import source_of
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 import latency
+import membership
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 360  # Only a hung script reaches this timeout.
@@ -60,6 +61,14 @@ def test_wrong_arguments_are_refused_at_once(arguments: list[str], message: str,
     assert ended.value.code == 2, output.err
     assert output.out == ""
     assert message in output.err
+
+
+def test_every_case_option_counts(capsys: Any) -> None:
+    cases = ["--case", "steady", "--case", "nonsense", "--case", "silent-death"]
+    assert membership.main([*cases, "--nodes", "5", "--runs", "1"]) == 2
+    output = capsys.readouterr()
+    assert set(re.findall(r"(\S+): median", output.out)) == {"steady", "silent-death"}
+    assert "no case ends in 'nonsense'" in output.err
 
 
 @pytest.mark.slow
