@@ -1,16 +1,13 @@
 """A griffe extension that prepares the source for mkdocstrings, which renders ``docs/reference/api``.
 
-The extension hides every member and constructor whose docstring begins with "Internal.". It documents a field that has
-no docstring by the comment above or beside it, and shows defaults by value instead of by the name of a constant.
+The extension hides every member and constructor whose docstring begins with "Internal.". It shows defaults
+by value instead of by the name of a constant.
 """
 
 from __future__ import annotations
 
 import enum
 import importlib
-import re
-import tokenize
-from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,9 +20,7 @@ class PublicApi(griffe.Extension):
     """Adjusts each object while griffe loads the source."""
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
-        """Document a field, and show its default."""
-        if attr.docstring is None and (comment := _comment_of(attr)):
-            attr.docstring = griffe.Docstring(comment, parent=attr)
+        """Show the type and the default of a field."""
         if isinstance(attr.annotation, griffe.ExprSubscript) and str(attr.annotation.left) == "Annotated":
             attr.annotation = next(iter(attr.annotation.slice.iterate(flat=False)))  # type: ignore[union-attr]  # a tuple
         is_set_in_init = "instance-attribute" in attr.labels and "class-attribute" not in attr.labels
@@ -45,36 +40,6 @@ class PublicApi(griffe.Extension):
     def on_attribute(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Drop labels that say nothing to a user."""
         attr.labels -= {"class-attribute", "instance-attribute"}
-
-
-@cache
-def _comments(file: Path) -> dict[int, tuple[str, bool]]:
-    """The comments of a file by line number, and whether each is alone on its line."""
-    with file.open("rb") as source:
-        return {
-            token.start[0]: (token.string.lstrip("# "), not token.line[: token.start[1]].strip())
-            for token in tokenize.tokenize(source.readline)
-            if token.type == tokenize.COMMENT
-        }
-
-
-def _comment_of(attribute: griffe.Attribute) -> str:
-    """The comments above and beside a field."""
-    if not isinstance(attribute.filepath, Path) or attribute.lineno is None or attribute.endlineno is None:
-        return ""
-    comments = _comments(attribute.filepath)
-    above: list[str] = []
-    line = attribute.lineno - 1
-    while line in comments and comments[line][1]:
-        above.insert(0, comments[line][0])
-        line -= 1
-    beside = [comments[at][0] for at in range(attribute.lineno, attribute.endlineno + 1) if at in comments]
-    is_heading = bool(above) and (above[-1].endswith(":") or (bool(beside) and not above[-1].endswith(".")))
-    # A heading describes several fields.
-    if is_heading:
-        above = []
-    text = re.sub(r"(type: ignore|noqa)\S*( -- .*|$)", "", " ".join([*above, *beside])).strip()
-    return text[:1].upper() + text[1:] if re.match(r"[a-z]+\b(?![_.(])", text) else text
 
 
 def _resolved(default: str | griffe.Expr | None, module: griffe.Module) -> str | griffe.Expr | None:

@@ -15,23 +15,20 @@ from docs.api_extension import INTERNAL
 pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[2]
-# The fields of these pages and tables may have comments instead, which only the site shows (see ``test_site.py``).
-COMMENTED_PAGES = {"patterns", "security", "testing"}
-COMMENTED_TABLES = {"Counters", "IncidentKind", "Statistics"}
 MAIN_NAMES = "function actor subscriber connect Context AgentNetwork AsyncClient NetworkConfig Topic Agent"
 
 
 @pytest.fixture(scope="module")
 def public():
-    """Every object of the API reference and its members, each with the name of its page."""
+    """Every object of the API reference and its members."""
     package = griffe.load("zmesh", search_paths=[ROOT], resolve_aliases=True)
-    found = {}
+    found = set()
     for page in sorted((ROOT / "docs/reference/api").glob("*.md")):
         for path in re.findall(r"^::: zmesh\.(\S+)$", page.read_text("utf-8"), re.MULTILINE):
             members = package[path].all_members.values() if package[path].is_class else ()
             for each in (package[path], *members):
                 if not each.name.startswith("_"):
-                    found[each.final_target if each.is_alias else each] = page.stem
+                    found.add(each.final_target if each.is_alias else each)
     assert len(found) > 1000
     return found
 
@@ -47,13 +44,7 @@ def examples_in(docstring):
 
 
 def test_every_public_member_and_field_has_a_docstring(public):
-    missing = []
-    for each, page in public.items():
-        is_field = each.is_attribute and "property" not in each.labels
-        may_have_comment = is_field and (page in COMMENTED_PAGES or each.parent.name in COMMENTED_TABLES)
-        if not each.docstring and not may_have_comment:
-            missing.append(each.path)
-    assert missing == []
+    assert [each.path for each in public if not each.docstring] == []
 
 
 def test_no_docstring_only_refers_to_another(docstrings):

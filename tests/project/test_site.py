@@ -1,11 +1,9 @@
 """The site has every page, and documents every public name. ``make site`` checks the links."""
 
-import enum
 import importlib
 import re
 from pathlib import Path
 
-import griffe
 import pytest
 
 pytestmark = pytest.mark.computes
@@ -26,24 +24,6 @@ def test_every_public_name_is_in_the_reference(name):
     module = importlib.import_module(name)
     listed = {id(object_at(path)) for path in LISTED}
     assert [each for each in module.__all__ if id(getattr(module, each)) not in listed and each != "__version__"] == []
-
-
-def test_every_public_name_and_member_is_documented():
-    extensions = griffe.load_extensions(str(ROOT / "docs/api_extension.py"))
-    package = griffe.load("zmesh", search_paths=[ROOT], extensions=extensions, resolve_aliases=True)
-    undocumented = []
-    for path in LISTED:
-        found = package[path.removeprefix("zmesh.")]
-        members = found.all_members.items() if found.is_class else ()
-        described = [(path, found), *((f"{path}.{name}", each) for name, each in members if not name.startswith("_"))]
-        undocumented += [name for name, each in described if not each.docstring and not is_its_own_text(name, path)]
-    assert undocumented == []
-
-
-def is_its_own_text(name, path):
-    """Whether this is the member of an enum whose value is a string that explains it."""
-    member = getattr(object_at(path), name.removeprefix(f"{path}."), None)
-    return isinstance(member, enum.Enum) and isinstance(member.value, str)
 
 
 def test_every_page_is_in_the_navigation_of_the_site():

@@ -120,8 +120,8 @@ from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh")
 
-# This long before its certificate expires, a machine is warned, and may enrol again.
 RENEW_AHEAD_MS = 30 * DAY_MS
+"""When a machine's certificate expires within this time, the machine is warned, and may enrol again."""
 # A client's certificate is valid for this long. Most commands need only seconds, but a long lifetime tolerates clock
 # skew between machines.
 CLIENT_LIFE_MS = 2 * DAY_MS
