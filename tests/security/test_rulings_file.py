@@ -521,6 +521,33 @@ def test_a_share_that_is_taken_back_signs_no_more_policies_and_its_last_one_stay
     assert machines.laptop.rulings().policy.order.text == OPEN
 
 
+@pytest.mark.parametrize("is_dated_ahead", [False, True])
+def test_a_former_delegates_policy_that_the_root_missed_can_be_replaced(machines, is_dated_ahead):
+    machines.share()
+    desk = machines.desk.administration()
+    desk.put_policy(OPEN, (), NOW, is_observed=False)
+    signed_ms = NOW + (DAY_MS if is_dated_ahead else 1)
+    machines.vault.administration().put_policy(b"", (), signed_ms, is_observed=False)
+    running = machines.laptop.open_rulings()
+    running.merge(machines.vault.open_rulings().data(), fail)
+    desk.take_authority("vault", machines.certificates(), NOW + 2)
+    running.merge(machines.desk.open_rulings().data(), fail)
+    running.store()
+    assert running.policy.order.by == "vault"
+    assert running.reopened().policy is None
+
+    applied = desk.put_policy(OPEN, (), NOW + 3, is_observed=False)
+    root = machines.desk.open_rulings()
+    running.merge(root.data(), fail)
+    if is_dated_ahead:
+        assert running.policy.order.by == "vault"
+        running = running.reopened()
+        running.merge(root.data(), fail)
+    running.store()
+    assert running.digest == root.digest
+    assert running.reopened().policy.order == applied
+
+
 def test_machines_are_remembered_by_all_processes_of_a_home(machines):
     one, other = machines.desk.open_rulings(), machines.desk.open_rulings()
     assert one.away_s() == float("inf")
