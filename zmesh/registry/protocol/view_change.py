@@ -307,7 +307,14 @@ class ViewLeader:
         """The changes that are due: statements for the next view, and departures."""
         state = self.state
         is_lossy_due = self._lossy_due() <= state.now
-        decided = {node_id: each for node_id, each in self.suspects.items() if is_lossy_due or not each.is_lossy}
+        # Each wide view has other leaders, which start their wait again. Waiting there would let a series of joins
+        # postpone a removal for ever. In a small view, every node keeps its suspects.
+        is_silent_due = self.silent_due() <= state.now or not state.view.is_small_mesh
+        decided = {
+            node_id: each
+            for node_id, each in self.suspects.items()
+            if (is_lossy_due if each.is_lossy else is_silent_due)
+        }
         dropped: dict[str, Departure] = {
             node_id: self._removal(each) for node_id, each in decided.items() if self._is_convicted(each)
         }

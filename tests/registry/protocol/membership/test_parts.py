@@ -22,6 +22,7 @@ from zmesh.registry.protocol.messages import (
     ProbeOutcome,
     ProbePort,
     Proposal,
+    Refutation,
     SendToNode,
     SuspectQuery,
     ViewNotice,
@@ -341,6 +342,36 @@ def test_an_accusation_ends_with_the_duty_to_watch() -> None:
     machine.receive(0.2, "n1", ViewUpdate(machine.view.digest, 77, tuple(alive(f"m{number}") for number in range(60))))
     assert "n2" not in machine.view.neighbours("n0")
     assert "n2" not in accusations(stepped(machine, 30.0, 0.2))
+
+
+@pytest.mark.parametrize("is_refuted", [False, True])
+def test_unrelated_joins_neither_hasten_nor_postpone_a_removal_in_a_small_view(is_refuted: bool) -> None:
+    store = ViewStore(32)
+    machine = Membership(alive("n0"), MembershipSettings(), SimulatedSigner(SEALS, "n0"), random.Random(1), store)
+    machine.handle_timeout(0.0)
+    machine.start_in(store.changed(view_of(4, store), [machine.own], []))
+    stepped(machine, 0.4)
+    machine.receive(0.4, "n1", Proposal(0, (accusation("n1", alive("n2")),)))
+    for step in range(4, 13):
+        assert "n2" in machine.view.members
+        if is_refuted and step == 8:
+            machine.receive(step / 10, "n2", Refutation("n2", 1, 0, AccusationReason.SILENT))
+        machine.receive(step / 10, "n3", Proposal(0, (alive(f"joiner{step}"),)))
+        machine.handle_timeout(step / 10 + 0.02)
+        assert f"joiner{step}" in machine.view.members
+    assert ("n2" in machine.view.members) == is_refuted
+
+
+def test_an_unrelated_join_does_not_discard_a_quorum_of_accusations_in_a_wide_view() -> None:
+    store = ViewStore(4)
+    machine = machine_in(view_of(40, store), store)
+    accused = next(name for name in machine.view.members if name not in ("n0", *machine.view.neighbours("n0")))
+    accusers = sorted(machine.view.neighbours(accused))[:3]
+    statements = [accusation(name, alive(accused)) for name in accusers]
+    machine.receive(0.1, accusers[0], Proposal(0, (*statements, alive("joiner"))))
+    stepped(machine, 0.5, 0.1)
+    assert "joiner" in machine.view.members
+    assert accused not in machine.view.members
 
 
 def stepped(machine: Membership, end: float, start: float = 0.0) -> list[MembershipEffect]:
