@@ -154,6 +154,36 @@ def test_an_invitation_for_several_machines_lets_in_no_more(lab: Authority) -> N
         lab.enrol(request_for(invitation), NOW)
 
 
+def test_an_earlier_machine_that_asks_again_is_counted_once(lab: Authority) -> None:
+    invitation = parse_join_string(lab.create_invitation(NOW, HOUR_MS, ADDRESSES, machines=3))
+    first, second, third = (request_for(invitation) for _ in range(3))
+    for request in (first, second, first, third, second, first, third):
+        assert lab.enrol(request, NOW).sealed
+    with pytest.raises(InvitationError, match="already used"):
+        lab.enrol(request_for(invitation), NOW)
+
+
+def test_an_earlier_machine_can_repeat_only_its_own_request(lab: Authority) -> None:
+    invitation = parse_join_string(lab.create_invitation(NOW, HOUR_MS, ADDRESSES, machines=2))
+    other = invited(lab)
+    keys = NodeKeys.generate()
+    for request in (request_for(invitation, keys=keys), request_for(invitation), request_for(other)):
+        lab.enrol(request, NOW)
+    for request in (request_for(invitation, "phone", keys), request_for(other, keys=keys)):
+        with pytest.raises(InvitationError, match="already used"):
+            lab.enrol(request, NOW)
+    lab.create_invitation(NOW, HOUR_MS, ADDRESSES, free_name="laptop")
+    with pytest.raises(InvitationError, match="already used"):
+        lab.enrol(request_for(invitation, keys=keys), NOW)
+
+
+def test_an_earlier_machine_is_answered_despite_a_corrupt_inventory(lab: Authority, tmp_path: Path) -> None:
+    request = request_for(invited(lab))
+    lab.enrol(request, NOW)
+    next(tmp_path.rglob("inventory.msgpack")).write_bytes(b"corrupt")
+    assert lab.enrol(request, NOW).sealed
+
+
 def test_an_invitation_expires_by_the_authoritys_clock(lab: Authority) -> None:
     invitation = invited(lab)
     with pytest.raises(InvitationError, match="expired 2 minutes ago"):

@@ -786,11 +786,12 @@ class Authority(HoldsSecrets):
             label = label_of(request.invitation_id)
             if is_withdrawn(label):
                 raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
-            check_unused(invitation, holder)
+            if not self._has_redeemed(records, label, request.name, holder):
+                check_unused(invitation, holder)
+                if invitation.used_by not in (b"", holder):
+                    invitation.further -= 1
+                invitation.used_by = holder
             check_unexpired(invitation, now_ms)
-            if invitation.used_by not in (b"", holder):
-                invitation.further -= 1
-            invitation.used_by = holder
             reserved = names.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
             name = _free_name(records, request.name, holder, is_taken, names, reserved)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
@@ -812,6 +813,20 @@ class Authority(HoldsSecrets):
             user = MachineEntry(name, holder, invitations=(label,))
             records.changes.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
+
+    def _has_redeemed(self, records: AuthorityRecords, label: str, wanted: str, holder: bytes) -> bool:
+        """Whether these keys got the wanted name, or a numbered form of it, with this invitation, and still have it.
+
+        The ledger has only an invitation's last user. If the inventory cannot be read, earlier users count again.
+        """
+        held = {name for name, issued in records.certificates.items() if issued.holder == holder}
+        if not held or held.isdisjoint(numbered(wanted)):
+            return False
+        try:
+            machines = self.inventory_records().machines
+        except KeystoreError:
+            return False
+        return any(each.holder == holder and label in each.invitations for each in machines)
 
     def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
         """The id of the Raft group of the mesh's Raft store, and the node of this machine that founds it.
