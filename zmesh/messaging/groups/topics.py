@@ -303,11 +303,13 @@ class PublishedTopic(SendQueue):
         ):
             record_group = self._open_record_group(from_agent, key, trace, encoding)
         record_group.payloads.append(payload)
+        size = len(payload) + RECORD_OVERHEAD_BYTES
         if record_group.keys is not None:
             record_group.keys.append(key)
+            size += len(key) if key.isascii() else len(key.encode())
         number = self._next
         self._next = number + 1
-        self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES - len(key)
+        self.budget = budget = self.budget - size
         if self.budget_base - budget > self.frame_bytes:
             self.flush()
         return number
@@ -322,7 +324,7 @@ class PublishedTopic(SendQueue):
         self._trace = trace
         self._encoding = encoding
         if trace is not None:
-            self.budget -= sum(len(name) + len(value) for name, value in trace.items())
+            self.budget -= sum(len((name + value).encode(errors="replace")) for name, value in trace.items())
         record_group: TopicRecordGroup
         after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
         if encoding is not BYTES:

@@ -7,8 +7,9 @@ import pytest
 import zmesh
 from tests.messaging.simulated.test_slow_parties import WINDOW, member, pair
 from tests.support.directed import directed
-from tests.support.real_meshes import break_connection
+from tests.support.real_meshes import break_connection, node_of
 from zmesh import MessagePriority
+from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.testing import Delay, Rule
 
 MIB = 1 << 20
@@ -142,3 +143,24 @@ async def test_frames_of_many_names_share_packets_and_are_repaired(mesh):
         await a.call(break_connection, a.network, "b")
     await mesh.until(lambda: len(got) == 60, 5)
     assert sorted(got, key=lambda one: one[0]) == [(name, value) for name in sorted(names) for value in here]
+
+
+@pytest.mark.parametrize("field", ["key", "trace"])
+@directed
+async def test_a_burst_with_multibyte_text_stays_below_the_frame_size_limit(mesh, field):
+    a = await mesh.node("a")
+    await member(a, 2, handler=lambda message: None)
+    await a.call((await a.agent(1)).publish, "news", b"")
+    topic = node_of(a.network).agent_manager.groups._published["news"]
+    text = "\N{GRINNING FACE}" * 50
+    statistics = node_of(a.network).plane.runtime.statistics
+    frame_sizes = []
+
+    def burst():
+        for _ in range(10_000):
+            before = statistics.bytes_sent
+            topic.append(1, b"", **{field: text if field == "key" else {"b": text}})
+            frame_sizes.append(statistics.bytes_sent - before)
+
+    await a.call(burst)
+    assert MAX_PART_BYTES // 4 < max(frame_sizes) < MAX_PART_BYTES
