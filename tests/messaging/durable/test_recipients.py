@@ -318,3 +318,67 @@ async def test_a_publisher_that_leaves_does_not_wait_for_members_that_are_away(m
     began = mesh.now
     await a.leave()
     assert mesh.now - began < 1.0
+
+
+# -- changes while the publisher is down -------------------------------------------------------------------------------
+
+
+async def member_of_stopped_publisher(mesh, queue=None):
+    sender, a, b = await pair(mesh)
+    nine = await member(b, 9, queue=queue)
+    await sender.handled(await sender.publish(GROUP))
+    await a.leave()
+    return a, b, nine
+
+
+async def copies_after_restart(node):
+    await node.start()
+    await asyncio.sleep(5)
+    return await copies(await Sender.on(node))
+
+
+@pytest.mark.parametrize("queue", [None, QUEUE])
+@pytest.mark.parametrize("rejoins", [False, True])
+@directed
+async def test_a_restarted_publisher_learns_that_a_member_has_left(mesh, queue, rejoins):
+    a, b, nine = await member_of_stopped_publisher(mesh, queue)
+    await b.call(nine.leave_group, GROUP)
+    if rejoins:
+        await b.call(nine.join_group, GROUP, queue=queue)
+    assert await copies_after_restart(a) == (1 if rejoins else 0)
+
+
+@directed
+async def test_a_restarted_member_that_has_not_rejoined_yet_still_gets_copies(mesh):
+    a, b, _ = await member_of_stopped_publisher(mesh)
+    await b.start()
+    await b.agent(9, handler=Worker())
+    assert await copies_after_restart(a) == 1
+
+
+@pytest.mark.parametrize(("later", "rejoins", "expected"), [(99, False, 0), (100, False, 1), (100, True, 0)])
+@directed
+async def test_the_last_hundred_groups_that_an_agent_has_left_are_remembered(mesh, later, rejoins, expected):
+    a, b, nine = await member_of_stopped_publisher(mesh)
+    await b.call(nine.leave_group, GROUP)
+    for number in range(later):
+        await b.call(nine.leave_group, f"other.{number}")
+        if rejoins and not number:
+            await b.call(nine.join_group, f"other.{number}")
+    assert await copies_after_restart(a) == expected
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+@directed
+async def test_the_former_node_of_an_absent_member_does_not_end_its_membership(mesh, leaves):
+    sender, a, b = await pair(mesh)
+    await member(b, 10)
+    nine = await member(b, 9)
+    if leaves:
+        await b.call(nine.leave_group, GROUP)
+    await b.call(nine.close)
+    c = await mesh.node("c")
+    nine = await member(c, 9)
+    await sender.handled(await sender.publish(GROUP))
+    await go_away(mesh, c, nine, sender)
+    assert await copies_after_restart(a) == 2

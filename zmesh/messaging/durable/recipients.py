@@ -41,6 +41,7 @@ SEEN_MS: Final = 3_600_000  # how often the journal records that a member is sti
 TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
 ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear in its node's record
 MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
+MAX_LEFT_GROUPS: Final = 100  # remembered per agent; this bounds the memory of one that keeps changing groups
 
 
 class LocalMember(Protocol):
@@ -86,6 +87,9 @@ class Recipients:
         self._is_loaded = False
         # The agents of this node that stay members of their queues after they are closed.
         self._kept: dict[int, ReportedMember] = {}
+        # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
+        # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
+        self._left: dict[int, dict[str, ReportedMember]] = {}
         # Maps each node that was asked for its members to the link used, and an event that its answer sets.
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
@@ -192,7 +196,7 @@ class Recipients:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
         await self._load()
-        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group))))
+        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._homes(group))))
         copies = dict.fromkeys(self._copies(from_agent, group), data)
         older = [node_id for node_id in nodes if not self._knows_members(node_id)]
         if is_sealed:
@@ -303,6 +307,8 @@ class Recipients:
             self._update_members(self._own_members())
 
     def _own_members(self) -> Iterator[ReportedMember]:
+        for left in self._left.values():
+            yield from left.values()
         yield from self._kept.values()
         for group, agent_id in self._groups.memberships():
             if agent_id in self._agents:
@@ -318,6 +324,10 @@ class Recipients:
                 yield node_id
                 if not self._knows_members(node_id):
                     self._update_members([ReportedMember(pattern, agent_id, queue)])
+
+    def _homes(self, group: str) -> Iterator[str]:
+        """The nodes of the stored members, which may have left the group while this node was down."""
+        return filter(None, (self.home_of(one) for key in self._keys_of(group) for one in self._members[key]))
 
     def _keys_of(self, group: str) -> list[tuple[str, str]]:
         found = self._matching.get(group)
@@ -440,6 +450,12 @@ class Recipients:
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
         one = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
+        self._left.get(agent.agent_id, {}).pop(group, None)
+        if not is_present and self._agents.get(agent.agent_id) is agent:
+            left = self._left.setdefault(agent.agent_id, {})
+            left[group] = one
+            if len(left) > MAX_LEFT_GROUPS:
+                del left[next(iter(left))]
         if self._is_loaded:
             self._update_members([one])
         askers = [asker for asker in self._askers if asker.closed is None]
@@ -464,6 +480,8 @@ class Recipients:
 
     async def forget(self, agent: LocalMember, groups: Collection[tuple[str, str]]) -> None:
         """Announce that an agent here, which was closed, has left these groups."""
+        # The id may now rejoin on another node, so this node must stop reporting that it has left.
+        self._left.pop(agent.agent_id, None)
         if agent.agent_id in self._kept:
             return
         for group, queue in groups:
