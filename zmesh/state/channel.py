@@ -3,7 +3,7 @@
 An urgent message is sent at once, even beyond the link's credit: it is small, and a caller waits for it. Other messages
 are sent in order, when the link has room. While the path is congested, larger urgent messages are queued too, so that a
 burst of writes does not delay heartbeats and leases. Queued streams take turns, so that a watch does not hold up the
-Raft log.
+Raft log. The causal history is always sent at once.
 """
 
 from __future__ import annotations
@@ -113,7 +113,12 @@ class Channel:
             return
         has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0
         is_next = not stream or stream not in queue.streams
-        if has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
+        if service is Service.CAUSES:
+            # No later message may overtake the causal history, so it is never queued. It also ends its frame, because
+            # the receiver delivers the urgent records of a frame first.
+            queue.link.append(queue.route, data)
+            queue.link.flush()
+        elif has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
             queue.link.append(queue.route, data)
             if is_raft:
                 # Raft has already batched its entries. Send now, so that both nodes fsync in parallel.

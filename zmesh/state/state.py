@@ -444,8 +444,6 @@ class StateHost:
             parts = list(encode_causes_in_frames(unseen))
             for link in self._links.all():
                 self._send_causes(link.node_id, parts)
-                # Flush now. A later urgent message could otherwise share this frame, and overtake the causal history.
-                link.flush()
 
     def _receive_causes(self, node_id: str, payload: bytes) -> None:
         if self.weak.access_check.may_have(node_id):

@@ -10,6 +10,7 @@ import pytest
 
 from tests.subjects.slow_links import SlowLinksSubject
 from tests.support.directed import directed
+from tests.support.real_meshes import give_up_peer, node_of
 from zmesh import MessageFailed, MessagePriority
 from zmesh.testing import Delay, Rule, draw_scenario, inspect_node, run_trial
 
@@ -346,3 +347,41 @@ async def test_an_upload_costs_neither_a_lock_nor_the_leader(mesh, uploader, pre
 def test_urgent_requests_stay_fast_and_transfers_intact_under_random_faults(seed):
     outcome = run_trial(draw_scenario(SlowLinksSubject.settings, seed), SlowLinksSubject)  # `make soak` runs more seeds
     assert not outcome.is_failure, outcome.failure
+
+
+@directed
+async def test_an_urgent_message_does_not_overtake_a_large_causal_history(mesh):
+    pair = await Pair(mesh).start()
+    robot, server = (node_of(node.network).state_host for node in (pair.robot, pair.server))
+    history = {0: {f"writer {number}": 1 for number in range(10_000)}}
+    known = []
+    await pair.server.agent(11, handler=lambda message: known.append(len(server.past.vectors.get(0, ()))))
+    await asyncio.sleep(1)
+    pair.robot.call(pair.upload, 500_000)
+    await asyncio.sleep(2)
+
+    async def see_writes_and_send():
+        robot._announce_causes(robot.past.add(history))
+        await pair.agent.send(11, b"read", priority=CRITICAL)
+
+    await pair.robot.call(see_writes_and_send)
+    await mesh.until(lambda: known, 10)
+    assert known == [len(history[0])]
+
+
+@directed
+async def test_an_urgent_message_does_not_overtake_the_causal_history_on_a_new_link(mesh):
+    pair = await Pair(mesh).start()
+    robot, server = (node_of(node.network).state_host for node in (pair.robot, pair.server))
+    known = []
+    await pair.server.agent(11, handler=lambda message: known.append(server.past.vectors.get(0)))
+    await asyncio.sleep(1)
+
+    async def send_on_new_link():
+        robot.past.add({0: {"writer": 1}})
+        give_up_peer(pair.robot.network, "server")
+        await pair.agent.send(11, b"read", priority=CRITICAL)
+
+    await pair.robot.call(send_on_new_link)
+    await mesh.until(lambda: known, 10)
+    assert known == [{"writer": 1}]
