@@ -33,7 +33,8 @@ POLL_INTERVAL_S: Final = 0.005
 FAILURES: Final = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
 )
-EVENTS: Final = zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED | FAILURES
+OPENED: Final = zmq.Event.ACCEPTED | zmq.Event.CONNECTED
+EVENTS: Final = OPENED | zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED | FAILURES
 _monitor_ids: Final = itertools.count()
 
 AnySocket = zmq.Socket[Any]  # This includes the sockets of zmq.asyncio.
@@ -105,8 +106,14 @@ class _ConnectedPeers(_Watch):
         address = f"inproc://zmesh-peers-{next(_monitor_ids)}"
         self._watched.monitor(address, EVENTS)
         self._source = zmq.Context(socket.context).socket(zmq.PAIR)
+        # The queue is unbounded, because a full queue would block ZeroMQ's I/O thread.
+        self._source.set(zmq.RCVHWM, 0)
         self._source.connect(address)
         self._connected = 0
+        # These are the file descriptors of the open connections, and of those whose handshake may be unfinished.
+        # A handshake's event names no descriptor, and a peer of the wrong socket type causes no such event at all.
+        self._open: set[int] = set()
+        self._unconfirmed: set[int] = set()
         self._failed = 0  # Counts failed handshakes whose DISCONNECTED event is still to come.
 
     def count(self) -> int:
@@ -132,18 +139,31 @@ class _ConnectedPeers(_Watch):
     def _read_one(self) -> None:
         message = recv_monitor_message(self._source, zmq.NOBLOCK)
         event = message["event"]
-        if event == zmq.Event.HANDSHAKE_SUCCEEDED:
-            self._connected += 1
+        if event & OPENED:
+            self._open.add(message["value"])
+            self._unconfirmed.add(message["value"])
+        elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
+            self._connected = min(self._connected + 1, len(self._open))
             self._last_handshake_fault = ""
+        elif event == zmq.Event.DISCONNECTED and self._remove_connection(message["value"]):
+            self._connected -= 1
+            self._failed = 0
         elif event == zmq.Event.DISCONNECTED and self._failed:
             self._failed -= 1
-        elif event == zmq.Event.DISCONNECTED and self._connected:
-            self._connected -= 1
         else:
             if event & FAILURES:
                 self._failed += 1
             fault = handshake_fault(event, message["value"], has_server_key=self._has_server_key())
             self._last_handshake_fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
+        if self._connected == len(self._open):
+            self._unconfirmed.clear()
+
+    def _remove_connection(self, descriptor: int) -> bool:
+        """Forget a closed connection. Returns whether the count included it."""
+        is_confirmed = descriptor in self._open and descriptor not in self._unconfirmed
+        self._open.discard(descriptor)
+        self._unconfirmed.discard(descriptor)
+        return is_confirmed
 
 
 @exported_from("zmesh.patterns")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import ExitStack
 
 import pytest
@@ -112,3 +113,46 @@ def test_sockets_of_asyncio_wait_without_blocking_the_loop() -> None:
             assert await late.recv() == b"a"
 
     asyncio.run(main())
+
+
+def _greeted(server: zmq.Socket) -> socket.socket:
+    """Open a TCP connection whose handshake the server has begun."""
+    connection = socket.create_connection(("127.0.0.1", int(endpoint_of(server).rpartition(":")[2])), timeout=10)
+    assert connection.recv(1)
+    return connection
+
+
+def _handshake_and_leave(server: zmq.Socket, socket_type: bytes, peers: ConnectedPeers, count: int) -> None:
+    """Introduce a peer, and disconnect once there are ``count`` peers. Returns when the server has noticed."""
+    with _greeted(server) as connection:
+        greeting = (b"\xff" + bytes(8) + b"\x7f\x03\x00NULL").ljust(64, b"\0")
+        ready = b"\x05READY\x0bSocket-Type" + len(socket_type).to_bytes(4) + socket_type
+        connection.sendall(greeting + bytes((4, len(ready))) + ready)
+        peers.wait(count, timeout_s=2.0)
+        connection.shutdown(socket.SHUT_WR)
+        while connection.recv(1024):
+            pass
+
+
+def test_a_peer_of_the_wrong_socket_type_does_not_lower_the_count() -> None:
+    with raw_socket(zmq.PULL) as server, ConnectedPeers(server) as peers:
+        server.bind("tcp://127.0.0.1:*")
+        with raw_socket(zmq.PUSH, connect=endpoint_of(server)):
+            peers.wait()
+            _handshake_and_leave(server, b"PUB", peers, 1)
+            with pytest.raises(RequestTimeout, match=r"only 1 of 2 .* socket type"):
+                peers.wait(2, timeout_s=0.01)
+            assert peers.count() == 1
+
+
+def test_an_unfinished_handshake_does_not_hide_that_peers_have_left() -> None:
+    with raw_socket(zmq.PULL) as server, ConnectedPeers(server) as peers:
+        server.bind("tcp://127.0.0.1:*")
+        with raw_socket(zmq.PUSH, connect=endpoint_of(server)) as early:
+            peers.wait()
+            with _greeted(server):
+                early.close()
+                _until(lambda: peers.count() == 0)
+                for _ in range(2):
+                    _handshake_and_leave(server, b"PUSH", peers, 1)
+        _until(lambda: peers.count() == 0)
