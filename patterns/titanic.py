@@ -432,6 +432,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def finish_job(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
         """Handle the result of a storage operation."""
         if job.kind is JobKind.DELETE_OLD:
+            self._forget_expired(frames)
             return []
         if job.socket in self._callers:
             return self._finish_callers_job(now, job, status, frames)
@@ -555,6 +556,15 @@ class TitanicMachine(PatternMachine[DiskJob]):
         caller.is_checking = False
         caller.answer = []
 
+    def _forget_expired(self, request_ids: Frames) -> None:
+        for request_id in request_ids:
+            if request_id in self._states:
+                self._change_state(request_id, StoredRequestEvent.CLOSE)
+        for service, requests in list(self._waiting.items()):
+            self._waiting[service] = deque(each for each in requests if each in self._states)
+            if not self._waiting[service]:
+                del self._waiting[service]
+
     def _add(self, request_id: bytes, service: bytes) -> None:
         self._states[request_id] = STATES.first
         self._waiting.setdefault(service, deque()).append(request_id)
@@ -668,8 +678,12 @@ class TitanicStore:
         return OK, ()
 
     def _delete_old(self, job: DiskJob) -> tuple[bytes, Frames]:
-        self._file.execute("DELETE FROM requests WHERE came_at < ?", (time.time() - self._keep_s,))
-        return OK, ()
+        """Delete the expired requests, and return the ids of those that had no answer."""
+        cutoff = time.time() - self._keep_s
+        rows = self._file.execute("SELECT request_id FROM requests WHERE came_at < ? AND answer IS NULL", (cutoff,))
+        unanswered = tuple(request_id for (request_id,) in rows)
+        self._file.execute("DELETE FROM requests WHERE came_at < ?", (cutoff,))
+        return OK, unanswered
 
 
 def _pack(frames: Sequence[bytes]) -> bytes:

@@ -7,7 +7,7 @@ import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -233,6 +233,20 @@ def test_old_requests_are_deleted(tmp_path: Path) -> None:
     store.do(DiskJob(JobKind.DELETE_OLD))
     assert store.unanswered() == []
     store.close()
+
+
+def test_expired_requests_for_an_absent_service_are_forgotten(tmp_path: Path) -> None:
+    with closing(TitanicStore(tmp_path / "titanic.db", max_file_bytes=10**6, keep_s=0.0)) as store:
+        ids = (b"%032d" % number for number in itertools.count())
+        talk = Talk(store, lambda: next(ids))
+        for _ in range(3):
+            talk.ask("titanic.request", b"absent", b"x")
+        assert talk.asked() == [b"mmi.service", b"absent"]
+        talk.wait_until(0.15)
+        talk.answer(b"mmi.service", b"404")
+        assert not talk.machine._waiting
+        talk.wait_until(6.0)
+        assert talk.broker == []
 
 
 # -- real sockets and processes ----------------------------------------------------------------------------------------
