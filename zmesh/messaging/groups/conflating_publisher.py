@@ -349,8 +349,8 @@ class ConflatingPublisher:
     def send_all(self) -> None:
         """Send all buffered messages without waiting for requests, because this node is shutting down."""
         self._is_leaving = True
-        for node_id, topic in self.buffers:
-            self.subscribe(node_id, topic)
+        for (node_id, topic), buffers in self.buffers.items():
+            self.subscribe(node_id, topic, buffers[0].not_from)
 
     def busy_nodes(self) -> list[str]:
         """Return the nodes to which a batch is being sent, or is about to be."""

@@ -10,7 +10,7 @@ from tests.security.simulated.test_policy_changes import HUB, OPEN
 from tests.security.simulated.test_policy_changes import pair as hub_and_phone
 from tests.support.directed import directed
 from tests.support.meshes import simulated
-from tests.support.real_meshes import give_up_peer, link_of, near_size
+from tests.support.real_meshes import give_up_peer, link_of, near_size, node_of
 from zmesh import MessagePriority
 
 HEAD = struct.Struct("<qd")
@@ -264,3 +264,18 @@ async def test_the_first_message_of_a_late_camera_arrives_in_a_wide_mesh(mesh, m
     camera = await (await mesh.node("c")).register_agent(1)
     await camera.publish("camera.front", b"first")
     assert (await asyncio.wait_for(anext(agent), 1)).payload == b"first"
+
+
+@directed
+async def test_own_messages_are_still_skipped_while_the_node_shuts_down(mesh):
+    a, _, _ = await studio(mesh)
+    agent = await subscriber(a, eye := Eye(mesh))
+    await a.call(node_of(a.network).agent_manager.groups.leave_mesh, 1.0)
+
+    async def burst():
+        for number in range(3):
+            await agent.publish("camera", HEAD.pack(number, mesh.now))
+
+    await a.call(burst)
+    await asyncio.sleep(0.1)
+    assert (eye.numbers, superseded(a)) == ([], 0)
