@@ -153,6 +153,15 @@ def test_an_unfinished_handshake_does_not_hide_that_peers_have_left() -> None:
             with _greeted(server):
                 early.close()
                 _until(lambda: peers.count() == 0)
-                for _ in range(2):
+                for _ in range(4):
                     _handshake_and_leave(server, b"PUSH", peers, 1)
+                assert peers.count() <= 1
         _until(lambda: peers.count() == 0)
+
+
+def test_unread_events_do_not_block_new_connections() -> None:
+    with raw_socket(zmq.PULL) as server, ConnectedPeers(server) as peers:
+        server.bind("tcp://127.0.0.1:*")
+        for _ in range(1500):
+            _greeted(server).close()
+        assert peers.count() == 0

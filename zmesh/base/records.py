@@ -81,7 +81,10 @@ class VoterPreference(enum.IntEnum):
 
 @exported_from("zmesh.security")
 class AuthorityPart(enum.IntEnum):
-    """Whether a node can certify others. This needs no proof: what the node signs proves itself."""
+    """Whether a node announces that it can issue certificates.
+
+    Other nodes need not verify this claim, because they verify each certificate that the node signs.
+    """
 
     NONE = 0
     """The node cannot issue certificates."""

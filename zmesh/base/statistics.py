@@ -75,7 +75,7 @@ class Counters(msgspec.Struct):
     lost_topic_gap: int = 0
     """Published messages that this node missed because it lagged too far behind."""
     lost_lagging_subscriber: int = 0
-    """Losses by subscribers that lagged too far behind, as counted by this node as their publisher."""
+    """How often this node stopped waiting for a slow subscriber. The subscriber counts the messages that it misses."""
     lost_dead_letter: int = 0
     """Durable messages that became dead letters because their handler failed too often."""
     lost_damaged: int = 0
@@ -194,7 +194,7 @@ class DurationCounter:
 
 @exported_from("zmesh")
 class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass could not, a Struct can
-    """A frozen snapshot: a node's counters since it joined, and its present work."""
+    """A node's counters since it joined, and its current load. ``AgentNetwork.statistics()`` returns this snapshot."""
 
     handlers_running: int = 0
     """Handlers that have started and not returned."""

@@ -78,7 +78,7 @@ class BlockingJobs:
     def get(self, function: str, job_id: str) -> BlockingJob[Any]:
         """Return a handle to a job, without checking that the job exists. Its result is decoded as a plain value.
 
-        Raises ``UsageError``.
+        Raises ``UsageError`` if ``function`` is not a valid name, or ``job_id`` is not a valid id.
         """
         return self._blocking(self._jobs.get(function, job_id))
 

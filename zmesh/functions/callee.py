@@ -37,7 +37,9 @@ _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str 
 class CallOptions(TypedDict, total=False):
     """The keyword arguments of ``AgentNetwork.remote``. They apply to every call or job of the returned proxy.
 
-    ``delay_s``, ``start_at`` and ``time_limit_s`` are for jobs, ``priority`` is for both, and the others are for calls.
+    ``delay_s``, ``start_at`` and ``time_limit_s`` are for jobs, and ``priority`` is for both jobs and calls. The
+    options for calls are ``to``, ``timeout_s``, ``idle_timeout_s``, ``idempotent``, ``hedge_after_s``, ``on_progress``,
+    ``ahead`` and ``resume``.
     """
 
     to: int | Capability | None

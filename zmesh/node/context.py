@@ -192,7 +192,8 @@ class Context(ContextParameter):
             work: A local or remote function, followed by its arguments. A sync function runs in a thread.
 
         Returns:
-            A copy of the function's result. An exception is recorded too, and raised again on replay.
+            A copy of the function's result. An exception is recorded too, and raised again on replay. If that exception
+            makes the job fail, a retry of the job runs the step again.
 
         Raises:
             UsageError: The step cannot be recorded, for example because its result cannot be serialized.

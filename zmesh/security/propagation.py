@@ -27,7 +27,7 @@ class Unreached(Struct, frozen=True):
 
 @exported_from("zmesh.security")
 class Reach(Struct, frozen=True):
-    """Where an act on the mesh has taken effect."""
+    """Which nodes have responded to an administrative change or query, and which have not."""
 
     reached: tuple[str, ...] = ()
     """The nodes that have confirmed the change or answered the query."""

@@ -299,7 +299,7 @@ class Jobs:
     def get(self, function: str, job_id: str) -> Job[Any]:
         """Return a handle to a job, without checking that the job exists. Its result is decoded as a plain value.
 
-        Raises ``UsageError``.
+        Raises ``UsageError`` if ``function`` is not a valid name, or ``job_id`` is not a valid id.
         """
         return Job(self._backend_of, function, job_id, read_untyped)
 

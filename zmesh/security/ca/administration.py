@@ -63,7 +63,7 @@ class UnknownNode(UsageError):
 
 @exported_from("zmesh.security")
 class Outcome(Struct, frozen=True):
-    """The result of a decision."""
+    """The result of an administrative change, such as revoking a machine or changing its roles."""
 
     rulings: tuple[Ruling, ...]
     """The new rulings, starting with the ruling about the given node."""
@@ -111,10 +111,11 @@ class _Member(Struct, frozen=True):
 
 @exported_from("zmesh.security")
 class Administration:
-    """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``.
+    """Revokes machines, changes their roles, delegates the CA and signs policies, on a machine that has a CA.
 
     Each method that changes the mesh signs one or more rulings, and stores them in the key directory. It needs no
-    running node: the nodes of this machine notice the changed file, and send the rulings to all others.
+    running node: the nodes of this machine notice the changed file, and send the rulings to all others. The methods
+    block on disk I/O. They raise ``UsageError`` for an invalid request, and ``KeystoreError`` for an unusable file.
     """
 
     def __init__(

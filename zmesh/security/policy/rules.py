@@ -56,7 +56,10 @@ NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since 
 
 @exported_from("zmesh.security")
 class Actor(Struct, frozen=True, cache_hash=True):
-    """An agent on its node. ``capabilities`` are those that the node may offer, as found by ``Policy.actor``."""
+    """An agent whose permissions a policy checks. This class is unrelated to ``@zmesh.actor``.
+
+    Create it with ``Policy.actor``, which keeps only the capabilities that the agent's node may offer.
+    """
 
     node: str
     """The node's name."""

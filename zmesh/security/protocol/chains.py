@@ -49,7 +49,7 @@ class RefusalReason(enum.StrEnum):
 
 @exported_from("zmesh.security")
 class CertificateRefused(Refused):
-    """A certificate chain breaks a rule. ``reason_code`` is the fixed word, the text is for users."""
+    """A certificate chain is invalid. Programs should check ``reason_code`` instead of the message."""
 
     def __init__(self, reason_code: RefusalReason, text: str) -> None:
         super().__init__(text)

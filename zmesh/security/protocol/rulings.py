@@ -28,7 +28,7 @@ _Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 @exported_from("zmesh.security")
 class Standing(enum.IntEnum):
-    """The rights of a node's keys."""
+    """The status that a ``Ruling`` gives to a machine's keys: revoked, ordinary member or delegated CA."""
 
     REVOKED = 0
     """The keys have no rights, so no node communicates with their holder."""
