@@ -113,7 +113,7 @@ async def _serve_zmesh(channel: Channel, job: Job) -> None:
 
 
 def serve_bare(channel: Channel, job: Job) -> None:
-    """Run the baseline: Starlette on uvicorn with the gateway's settings, returning the same JSON directly."""
+    """Run the baseline server: plain Starlette on uvicorn, with the same settings and replies as the gateway."""
 
     async def answer_all(client: WebSocket) -> None:
         await client.accept()
@@ -400,7 +400,7 @@ def measure_idle(server: Job, client: Job | None) -> Measured:
 
 @contextmanager
 def _sides(server: Job, client: Job | None) -> Iterator[tuple[Process, Any]]:
-    """Start and yield the server and the client process. The client is None if the case has none."""
+    """Start the server and client processes, and yield both. If ``client`` is None, start only the server."""
     with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, Process(server.at_home(home)) as serving_side:
         address = serving_side.ask()
         if client is None:
@@ -425,7 +425,7 @@ def _memory_mb(pid: int, name: str) -> float:
 
 
 def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Contender]]]:
-    """Yield the name and the contenders of each case."""
+    """Yield each benchmark case as a pair: its name, and the implementations to compare."""
     job = partial(Job, size=64, in_flight=clients, loop=loop)
     requests = partial(job, count=max(1000, int(60_000 * scale)), warmup=clients * 3)
     gateway = partial(measure_requests, requests("gateway.zmesh"), requests("gateway.ask"))

@@ -2,9 +2,8 @@
 
 Run: ``python perf/state_files.py``.
 
-Three transactions alternate: one small row in bare SQLite, which costs about one fsync, a batch of Raft log entries,
-and a batch of CRDT items. Only their ratios carry over to other disks. The script then opens, verifies and reads a file
-with 100,000 keys.
+The script times a batch of Raft log entries and a batch of CRDT items. The baseline writes one small row with plain
+SQLite, which costs about one fsync. The absolute times depend on the disk, so compare them with the baseline.
 """
 
 from __future__ import annotations

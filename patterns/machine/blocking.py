@@ -1,4 +1,4 @@
-"""The driver for programs without an event loop."""
+"""``BlockingDriver``: runs a pattern's state machine in a program that has no event loop."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
 # A thread that waits for a message wakes up this often, to check whether another thread needs the sockets.
 MAX_WAIT_S: Final = 0.1
-# After two threads have competed for the sockets, this interval replaces ``MAX_WAIT_S`` for ``CONTENTION_PERIOD_S``.
+# When threads compete for the sockets, a waiting thread wakes up at this shorter interval instead. It returns to
+# ``MAX_WAIT_S`` after ``CONTENTION_PERIOD_S``.
 CONTENDED_WAIT_S: Final = 0.001
 CONTENTION_PERIOD_S: Final = 1.0
-# ``catch_up`` runs at most this often, which is enough to send and answer heartbeats in time.
+# ``catch_up`` processes waiting messages at most this often. That is enough to keep heartbeats on time.
 CATCH_UP_S: Final = 0.05
 # The driver may read small messages in batches, before the user asks for them. A batch ends at a message whose last
 # frame is larger than this, because batching large messages saves no time.
@@ -35,17 +36,17 @@ MAX_READ_AHEAD_BYTES: Final = 4096
 
 
 class _SocketLock:
-    """A lock for the sockets, since ZeroMQ aborts the process when two threads use one at the same time."""
+    """A lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        # This is the id of the thread that holds the lock through a ``with`` block, or 0.
+        # This is the id of the thread that is inside a ``with`` block of this lock. It is 0 if no thread is.
         self._owner = 0
         self._nesting_depth = 0
         self._waiting_threads: set[int] = set()
         self._contended_until = 0.0
-        # Calling these two methods is six times faster than a ``with`` block. They do not record the owner, so use them
-        # only for short critical sections that never call ``give_way``.
+        # ``try_acquire`` and ``release`` are six times faster than a ``with`` block, but do not set ``_owner``. Use
+        # them only for short critical sections that never call ``give_way``.
         self.try_acquire = partial(self._lock.acquire, False)
         self.release: Callable[[], None] = self._lock.release
 
@@ -57,7 +58,7 @@ class _SocketLock:
 
     def __exit__(self, *error: object) -> None:
         if self._owner != threading.get_ident():
-            # Ctrl-C interrupted ``give_way`` before this thread got the lock back.
+            # There is nothing to release: ``give_way`` released the lock, and Ctrl-C kept it from reacquiring the lock.
             return
         self._nesting_depth -= 1
         if not self._nesting_depth:
@@ -94,7 +95,7 @@ class _SocketLock:
         return self._owner not in (0, threading.get_ident())
 
     def give_way(self) -> None:
-        """Release the lock for a moment if another thread waits for it, unless this is a nested use."""
+        """Briefly release the lock if another thread is waiting. This does nothing inside nested ``with`` blocks."""
         if self._waiting_threads and self._nesting_depth == 1:
             self.__exit__()
             time.sleep(CONTENDED_WAIT_S)
@@ -131,10 +132,10 @@ class _IdleSockets:
 class BlockingDriver(Driver[Item], Generic[Item]):
     """Runs a pattern's state machine on the calling thread, so the protocol advances only during a method call.
 
-    Ctrl-C interrupts every method.
+    Calls from several threads are serialized. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
 
-    The constructor opens the sockets. Calls from several threads are serialized, and signal handlers may only call
-    ``stop``. After a fork, the first call opens new sockets, unless one of them is a listening socket.
+    The constructor opens the sockets. A forked child reopens them on its first call. A driver that binds a socket
+    cannot be used in a forked child.
     """
 
     def __init__(
@@ -218,7 +219,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
+        """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         lock = self._socket_lock
         if not lock.try_acquire():
             lock.acquire()
@@ -235,9 +236,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         *arguments: P.args,
         **keywords: P.kwargs,
     ) -> Item:
-        """Start an operation with ``begin(now, ticket, ...)``, and wait for its result. The ticket is a new call id.
+        """Start an operation by calling ``begin(now, ticket, ...)``, and wait for the result.
 
-        If the wait is interrupted, the machine's ``cancel`` is called.
+        ``ticket`` is a new id for the operation. If the wait is interrupted, the operation is cancelled.
         """
         with self._socket_lock:
             self._check_open()
@@ -258,9 +259,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return _item_of(self._outcomes.pop(ticket))
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
-        """Wait for the next item that the machine delivers. Returns None after ``timeout_s``, or after ``stop``.
+        """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
 
-        The optional callback ``take`` is called with the item before the lock is released, so it may use the machine.
+        If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
         """
         lock = self._socket_lock
         is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
@@ -288,7 +289,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return None
 
     def items(self, for_s: float | None) -> Iterator[Item]:
-        """Yield the items that arrive within ``for_s``, or until ``stop``. With 0, yield one item if it is waiting."""
+        """Yield items for ``for_s`` seconds, or until ``stop`` is called. ``for_s=0`` yields at most one item."""
         until = self.end_of(for_s)
         while (item := self.next(for_s)) is not None:
             yield item
@@ -317,7 +318,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._arrived.clear()
 
     def run(self, for_s: float | None = None) -> None:
-        """Run the machine for ``for_s`` seconds, or until ``stop`` is called. Raises the machine's errors."""
+        """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
         self._check_open()
         until = self.end_of(for_s)
         with self._socket_lock:
@@ -339,19 +340,19 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._process_all()
 
     def receive_all(self) -> None:
-        """Pass all waiting messages to the machine, without blocking."""
+        """Pass all waiting messages to the state machine, without blocking."""
         with self.turn():
             super().receive_all()
 
     def stop(self) -> None:
-        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. Later calls return immediately."""
+        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. From then on, both methods return immediately."""
         self._is_stopped = True
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
         """Interrupt other threads' calls, and close the sockets.
 
-        ``farewell`` is a method of the machine that returns its last messages, such as a worker's DISCONNECT. They are
-        sent first. Closing waits up to ``SocketConfig.linger_ms`` for unsent messages.
+        If given, ``farewell(now)`` returns the messages to send before closing, such as a worker's DISCONNECT. Closing
+        waits up to ``SocketConfig.linger_ms`` for unsent messages.
         """
         if not self.is_open and self._is_inherited:
             self._is_inherited = False
@@ -377,7 +378,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return self._now() + wait_s
 
     def _wait(self, until: float) -> None:
-        """Wait for a message or a deadline, for ``MAX_WAIT_S`` at most, and let the machine handle it."""
+        """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""
         now = self._caught_up_at = self._now()
         if now >= self._sampled_at + SAMPLE_INTERVAL_S:
             self._sample(now)
@@ -400,7 +401,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         super()._process_all()
 
     def _wait_in_socket(self, wait_ms: int) -> None:
-        """Block in ``recv`` on the only socket, which takes one or two system calls where polling takes six."""
+        """Block in ``recv`` on the only socket. This takes one or two system calls, whereas polling takes six."""
         ((socket, name),) = self._names.items()
         if self._receive_timeout != (socket, wait_ms):
             socket.setsockopt(zmq.RCVTIMEO, wait_ms)

@@ -73,7 +73,7 @@ def opened(kind: int) -> Iterator[RawSocket]:
 
 
 def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
-    """Bind on ``job.transport``, and report the address and a new CURVE public key to the script."""
+    """Bind on ``job.transport``, and send the address and a new CURVE public key to the parent process."""
     public, secret = zmq.curve_keypair()
     if job.transport == CURVE:
         socket.curve_server = True
@@ -172,7 +172,7 @@ def _receive_one(socket: RawSocket, routed: bool) -> bytes:
 
 
 def _drain(socket: RawSocket, copy: bool, flags: int) -> tuple[int, bool]:
-    """Receive until no message is left. Returns their number, and whether the run has ended."""
+    """Receive all waiting messages. Returns the message count, and whether the ``END`` marker has arrived."""
     recv = socket.recv
     received = 0
     try:
@@ -303,7 +303,7 @@ def _round_trips(socket: RawSocket, job: Job, count: int) -> list[int]:
 
 
 def request_pipelined(channel: Channel, job: Job) -> None:
-    """Blocking DEALER that keeps ``in_flight`` requests open, and only counts the replies."""
+    """Keep ``job.in_flight`` requests open on a blocking DEALER, and count the replies."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         _pipeline(socket, job, job.warmup)
@@ -375,7 +375,7 @@ def request_futures(channel: Channel, job: Job) -> None:
 
 
 def request_on_loop(channel: Channel, job: Job) -> None:
-    """DEALER on ``loop.add_reader``, with one task that awaits each reply before it sends the next request."""
+    """Time one request at a time from a DEALER on an event loop."""
 
     async def round_trips(client: _FutureClient) -> None:
         client.listen()

@@ -1,8 +1,9 @@
-"""The zmesh child processes of the messaging benchmarks, written with the public API and its defaults.
+"""The child processes that run zmesh nodes in the messaging benchmarks. They use the public API and its defaults.
 
-The processes share a home directory, so they belong to the same mesh without an invitation. A node uses whichever
-transport currently works. Each measurement therefore runs inside ``timed``, which waits for ``job.transport``, and
-fails the run if the traffic used another transport.
+The processes share a home directory, so they belong to the same mesh without an invitation.
+
+A node can fall back to another transport, which would falsify the results. So each measurement runs inside ``timed``,
+which fails the run unless the traffic used ``job.transport``.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Wrap ``main`` as the entry point of a child process, which starts a node and passes it to ``main``."""
+    """Turn ``main`` into the entry point of a child process. The child starts a node, and passes it to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -65,7 +66,7 @@ def side(main: Side) -> Role:
 
 
 def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
-    """Return the default settings for a node on loopback, except that the node is made to use ``job.transport``."""
+    """Return the settings for a benchmark node that uses ``job.transport``."""
     return zmesh.NetworkConfig(
         mesh="perf",
         node_id=node_id,
@@ -91,7 +92,8 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
 # These are offsets from a node's first port. The control plane uses the offsets 0 and 1.
 DATA_PORT, PUBLISH_PORT = 2, 3
 TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sent of Linux's ``struct tcp_info``
-# This much traffic may use another transport, to allow for subscriptions and pings.
+# A run may send this fraction of its traffic, plus this many bytes, over the wrong transport. The allowance covers
+# subscriptions and pings.
 STRAY_SHARE, STRAY_BYTES = 0.01, 4096
 POLL_S = 0.01
 
@@ -110,10 +112,9 @@ class TcpConnection(NamedTuple):
 
 @asynccontextmanager
 async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = START_S) -> AsyncIterator[Stopwatch]:
-    """Wait until ``transport`` is in use, yield a stopwatch, and then check that the block's traffic used it.
+    """Yield a stopwatch once ``transport`` is in use. Raises ``WrongTransport`` if the block uses another transport.
 
-    Enter this after an acknowledged warm-up, because a node connects only when it has something to send. Raises
-    ``WrongTransport``.
+    Deliver some warm-up messages first, because a node connects only when it has something to send.
     """
     await _wait_for_transport(network, transport, timeout_s)
     before, connections = network.statistics(), _tcp_connections(network)
@@ -134,9 +135,10 @@ async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = 
 
 
 async def _wait_for_transport(network: zmesh.AgentNetwork, transport: str, timeout_s: float) -> None:
-    """Wait until the nodes have closed their initial ZeroMQ connections, unless the transport is CURVE.
+    """Wait until the nodes have switched to ``transport``.
 
-    Nodes use ZeroMQ until the peer's TLS certificate or Unix socket is ready. Subscriptions never move to TLS.
+    Nodes start on ZeroMQ with CURVE, and close those connections once TLS or a Unix socket is ready. Subscriptions
+    never switch to TLS.
     """
     deadline = time.monotonic() + timeout_s
     while transport != CURVE and any(
@@ -207,7 +209,7 @@ class Tally:
             self._count_warmup()
 
     async def report(self) -> None:
-        """Wait for the last message or for a stall, and report the count and the times to the script."""
+        """Wait until the run ends or stalls, and report the message count and times to the parent process."""
         await done_or_stalled(self._done, lambda: self._received + self._warmed)
         self._channel.tell(
             received=self._received,
@@ -231,7 +233,7 @@ class Tally:
 
 
 def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
-    """Tell the script where this process listens."""
+    """Send this node's address to the parent process."""
     channel.tell(address=network.info().addresses[0])
 
 
@@ -264,7 +266,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 async def send_all(
     network: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job
 ) -> None:
-    """Warm up, send the measured messages when the script says so, and report their count and start time."""
+    """Warm up, wait for the parent process's start signal, and then send the measured messages."""
     await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
     await channel.wait_async()
     async with timed(network, job.transport) as watch:

@@ -1,7 +1,6 @@
 """``NetworkConfig``, the settings of one node.
 
-The rest of the file has the timings with their presets ``local``, ``lan``, ``wan`` and ``patient``, the parsers of
-addresses, and the settings that environment variables and files can hold.
+This module also defines the timeout presets, parses addresses, and reads settings from environment variables and files.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
 # This file in the home directory names the mesh that was joined last.
 JOINED_LAST = ".joined"
-# When another mesh replaces a mesh, the old directory is renamed to include this marker.
+# When a machine joins a different mesh with the same name, this marker is added to the old mesh's directory name.
 ASIDE = ".aside-"
 KIB = 1024
 MIB = 1024 * KIB
@@ -66,20 +65,22 @@ def _unless_set(value: T) -> T:
 class Timings(Struct, frozen=True):
     """Custom timeouts for ``NetworkConfig.timings``, in seconds. The defaults are those of the preset ``lan``.
 
-    The first three fields apply to meshes of up to 32 nodes. A larger mesh uses your values or the large-mesh values of
-    ``lan``, whichever are longer, even with preset="wan". If a process is frozen but its machine still answers, it is
-    declared dead after 8 s, or after ``dead_after_s`` if that is longer.
+    Meshes of up to 32 nodes use the first three fields as given. Larger meshes raise these fields to at least 1 s, 1.7
+    s and 2.4 s, whatever the preset is.
 
-    A ``heartbeat_interval_s`` above 1 s multiplies all timeouts of the control plane, such as those of handshakes, by
-    that factor. This suits many nodes on few CPUs (docs/reference/networking.md).
+    A frozen process gets more time if its port still accepts connections. It is declared dead after 8 s or
+    ``dead_after_s``, whichever is longer.
+
+    A ``heartbeat_interval_s`` above 1 s also scales all timeouts of the control plane: an interval of 3 s triples them.
+    This helps when many nodes share few CPUs (docs/reference/networking.md).
     """
 
     heartbeat_interval_s: float = 0.25
-    """The interval between heartbeats, each of which is a 100-byte frame per peer."""
+    """The interval between heartbeats. Each heartbeat costs 100 bytes per peer."""
     suspect_after_s: float = 1.0
-    """After this much silence, a node is polled and its port is probed."""
+    """After this much silence, a node is asked for a heartbeat, and its port is probed with a TCP connection."""
     dead_after_s: float = 2.0
-    """After this much silence, a node is declared dead, unless its port answers."""
+    """After this much silence, a node is declared dead, unless its port still accepts connections."""
     forget_after_s: float = 600.0
     """How long dead nodes stay listed as DISCONNECTED."""
     resume_window_s: float = 30.0
@@ -89,9 +90,9 @@ class Timings(Struct, frozen=True):
     redial_interval_max_s: float = 30.0
     """The maximum of the exponential backoff between connection attempts."""
     least_wait_s: float = 0.0
-    """A lower bound for all timeouts that wait for a peer or server.
+    """The minimum for all timeouts that wait for a peer or server.
 
-    With 0, they keep their defaults, mostly 1 to 5 s.
+    0 leaves those timeouts at their defaults, which are mostly 1 to 5 s.
     """
 
 
@@ -120,7 +121,7 @@ class NetworkConfig:
     """
 
     mesh: str | None = _unless_set(None)
-    """The mesh's name in the home directory. None selects the mesh that was joined last, or the only one."""
+    """The name of the mesh to use. None selects the most recently joined mesh, or the only mesh in ``home``."""
     node_id: str | None = _unless_set(None)
     """The node's name. None selects the host name, with a number appended if that name is taken."""
     home: Path = field(default=_unless_set(DEFAULT_HOME))
@@ -131,7 +132,10 @@ class NetworkConfig:
     None means all interfaces, and the first free ports from 7650.
     """
     advertise: tuple[str, ...] = _unless_set(())
-    """Addresses to announce instead of the machine's own: "HOST", or a "HOST:PORT" forwarded to the first port."""
+    """The addresses to announce to other nodes instead of the machine's own, each as "HOST" or "HOST:PORT".
+
+    PORT is an external port that is forwarded to the port in ``listen``.
+    """
     bootstrap: tuple[str, ...] = _unless_set(())
     """The addresses of nodes to connect to, each as "tcp://HOST:PORT"."""
     discover: tuple[str, ...] = field(default=_unless_set(()), repr=False)
@@ -155,7 +159,10 @@ class NetworkConfig:
     window_bytes: int = 4 * MIB
     """How many unhandled bytes each peer may send to this node before backpressure makes the peer wait."""
     max_message_bytes: int = 64 * MIB
-    """The size limit of a message. Use one value on all nodes: a larger message ends the session with its sender."""
+    """The size limit of a message.
+
+    Use the same value on all nodes. A node that receives a larger message ends its session with the sender.
+    """
     request_timeout_s: float = REQUEST_TIMEOUT_S
     """The timeout of requests and calls that have no ``timeout_s``."""
     handler_concurrency: int = 1024
@@ -182,17 +189,17 @@ class NetworkConfig:
     If nodes have different values, the largest applies.
     """
     relay: bool = _unless_set(True)
-    """Whether to relay encrypted traffic for nodes that are not directly reachable, as behind a NAT."""
+    """Whether to relay encrypted traffic for nodes that cannot be reached directly, such as those behind a NAT."""
     idle_link_s: float = 300.0
     """An unused connection is closed after this time. The next message reopens it."""
     grace_period_s: float = _unless_set(20.0)
-    """How long running calls and jobs may take to finish after SIGTERM."""
+    """The time that calls and jobs in progress get to finish after SIGTERM."""
     hang_timeout_s: float = _unless_set(25.0)
     """How long code may block the event loop before ``zmesh-node`` may treat it as hung. 0 means no limit."""
     store_limit_bytes: int | None = _unless_set(None)
-    """The size at which the store refuses new work. Use the same value on all nodes.
+    """The size at which the Raft store or etcd refuses new work. Use the same value on all nodes.
 
-    None means 2 GiB, or 90% of etcd's quota.
+    None means 2 GiB for the Raft store, and 90% of the quota for etcd.
     """
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
     """Internal. The names of the fields that came from environment variables or the settings file.
@@ -229,10 +236,10 @@ class NetworkConfig:
 
     @property
     def mesh_name(self) -> str:
-        """The name of the mesh to use: the configured mesh, else the last one joined, else the only one in ``home``.
+        """The name of the mesh to use.
 
-        Otherwise the name is "default". Raises ``ConfigurationError`` if ``home`` has several meshes to choose from,
-        and none of them is named "default".
+        The order of preference is: the ``mesh`` field, the most recently joined mesh, the only mesh in ``home``, and
+        "default". Raises ``ConfigurationError`` if that leaves several meshes and none is named "default".
         """
         if self.mesh is not None:
             return self.mesh
@@ -254,7 +261,7 @@ class NetworkConfig:
         return self.timings if self.timings is not None else PRESETS[self.preset].timings
 
     def with_changes(self, **changes: object) -> NetworkConfig:
-        """A validated copy with some fields changed."""
+        """Return a validated copy with the given fields changed."""
         changed = replace(self, **changes)  # type: ignore[arg-type]  # dataclasses.replace has no typed form for this
         object.__setattr__(changed, "found_elsewhere", self.found_elsewhere.difference(changes))
         return changed
@@ -287,7 +294,10 @@ _THIRD_FIELDS = _SECOND_FIELDS.replace(" strong ", " strong voter voter_count re
 
 
 def _unpickle(config: NetworkConfig, state: list[object]) -> None:
-    """Restore a pickled config. A pickle has no field names, so the number of its values identifies the release."""
+    """Restore a pickled config, which may come from an older release.
+
+    ``state`` has values but no field names. Its length identifies the release, and therefore the fields.
+    """
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
     version_0_5 = [name for name in values if name not in ("hang_timeout_s", "store_limit_bytes")]
@@ -323,7 +333,7 @@ class HeartbeatTimings(Struct, frozen=True):
     """How often heartbeats are sent, and how long silence is tolerated, counted from the last sign of life."""
 
     interval_s: float
-    # After this much silence, the node is polled and its port is probed.
+    # After this much silence, a node is asked for a heartbeat, and its port is probed with a TCP connection.
     suspect_after_s: float
     # After this much silence, the node is reported to the view leaders: the nodes that decide membership changes.
     accuse_after_s: float
@@ -358,13 +368,12 @@ def _heartbeats(timings: Timings) -> HeartbeatTimings:
 
 
 class MembershipSettings(Struct, frozen=True):
-    """The parameters of the membership protocol (docs/design/03-membership.md), the same on all nodes of a mesh.
+    """The parameters of the membership protocol (docs/design/03-membership.md). All nodes use the same values.
 
-    The defaults are those of the preset ``lan``. On a running node, ``near`` and ``forget_after_s`` come from its
-    ``Timings``.
+    The defaults are those of the preset ``lan``. A node takes ``near`` and ``forget_after_s`` from its ``Timings``.
     """
 
-    # These timings apply up to ``near_size`` members, where every node watches all others.
+    # These timings apply in meshes of up to ``near_size`` members, where every node watches all others.
     near: HeartbeatTimings = _heartbeats(Timings())
     # These timings apply in larger meshes, where each node watches about eight others.
     wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)
@@ -372,15 +381,15 @@ class MembershipSettings(Struct, frozen=True):
     # In a large mesh, a member is removed only if this many of the nodes that monitor it agree. Two faulty nodes alone
     # therefore cannot remove a healthy member.
     quorum: int = 3
-    # To remove a member, this fraction of the monitors that answer must agree that it has failed.
+    # A member is removed only if this fraction of its monitors agree. Monitors that do not answer are not counted.
     agreement: float = 0.75
-    # This timeout replaces ``accuse_after_s`` for a silent node whose machine still answers.
+    # This timeout replaces ``accuse_after_s`` for a silent node whose port still accepts connections.
     frozen_after_s: float = 8.0
     # A machine has this long to answer a probe of its port.
     probe_wait_s: float = 0.6
     # The node that decides a removal (the view leader) waits this long for the suspect and its monitors to answer.
     ask_wait_s: float = 0.8
-    # The view leader delays a membership change by at most this time while other suspects are still undecided.
+    # The view leader delays a removal for up to this long, so that it can decide on several suspects together.
     hold_s: float = 2.5
     # Removing a node that only loses some packets is not urgent. So the view leader waits this long, and then removes
     # all such nodes in one batch.
@@ -391,7 +400,7 @@ class MembershipSettings(Struct, frozen=True):
     batch_s: float = 0.05
     # ``batch_s`` grows up to this limit while the membership of a large mesh changes rapidly.
     batch_max_s: float = 3.0
-    # When many nodes join at once, they are admitted together after no further node has arrived for this long.
+    # Nodes that join in a burst are admitted together. The burst ends when no node has arrived for this long.
     join_quiet_s: float = 0.5
     # The protocol's other timeouts are multiplied by this factor, which comes from ``timeout_scale_of``.
     timeout_scale: float = 1.0
@@ -400,7 +409,8 @@ class MembershipSettings(Struct, frozen=True):
     hello_interval_s: float = 1.0
     # A node tries to reach a removed member at this interval, which is halved in large meshes.
     reunion_interval_s: float = 4.0
-    # In a large mesh, a node that was removed repeatedly or for packet loss waits at least this long to rejoin.
+    # In a large mesh, an unstable node waits at least this long to rejoin. A node is unstable if it was removed for
+    # packet loss, or was removed several times.
     steady_s: float = 30.0
     forget_after_s: float = 600.0
 
@@ -441,7 +451,7 @@ PRESETS: dict[str, Preset] = {
 
 
 def membership_settings(timings: Timings) -> MembershipSettings:
-    """The membership protocol's settings for a node with these timings."""
+    """Return the membership protocol's settings for a node with these timings."""
     preset = next((preset for preset in PRESETS.values() if preset.timings == timings), None)
     settings = preset.membership if preset is not None else _adapted(PRESETS["lan"].membership, timings)
     return structs.replace(settings, near=_heartbeats(timings), forget_after_s=timings.forget_after_s)
@@ -470,11 +480,13 @@ def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettin
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
 #
-# The full form is ``tcp://HOST:PORT``. The scheme and the port (default 7650) may be left out if the meaning is clear.
-# A single word is refused: it may be a host without ``tcp://``, or a value for another option. An IPv6 address without
-# brackets is refused too, since its last part may be a port, unless it has a zone: ``fe80::1%eth0:7650``.
+# The full form is ``tcp://HOST:PORT``. The scheme and the port (default 7650) are optional. Two forms are refused
+# because they are ambiguous:
+# - A single word, which could be a value meant for another option.
+# - An IPv6 address without brackets, whose last part could be a port. An address with a zone needs no brackets:
+#   ``fe80::1%eth0:7650``.
 
-# A node's first four consecutive ports are for introduction, control, data and publishing.
+# A node listens on four consecutive ports: for handshakes, the control plane, data and publishing.
 DEFAULT_PORT = 7650
 PORTS_PER_NODE = 4
 MAX_PORT = 65_535 - (PORTS_PER_NODE - 1)
@@ -509,7 +521,7 @@ class TlsFiles:
     key: Path | None = None  # None means that the key is in ``cert``.
 
     def named(self) -> dict[str, Path]:
-        """The files that are set, by option name."""
+        """Return a dict of the fields that are not None."""
         return {option: path for option in _TLS_OPTIONS if (path := getattr(self, option)) is not None}
 
 
@@ -543,18 +555,18 @@ class DnsAddress:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Parse an address to listen on into ``(host, port)``. The host ``*`` is every interface, the port 0 any free port.
+    """Parse a listening address into ``(host, port)``. Raises ``ConfigurationError``.
 
-    Raises ``ConfigurationError``, which shows the right form.
+    The host ``*`` means all interfaces. Port 0 means any free port.
     """
     host, port = _split(address)
     return host, _port(port, address)
 
 
 def parse_listen(address: str | None) -> tuple[str, int | None]:
-    """Parse the address that a node listens on into ``(host, port)``.
+    """Parse a node's listening address into ``(host, port)``. Raises ``ConfigurationError``.
 
-    Without a port, the node takes the first free ones. Raises ``ConfigurationError``.
+    If the address has no port, ``port`` is None, and the node looks for a free one.
     """
     host, port = _split("*" if address is None else address)
     return host, None if port is None else _port(port, str(address))
@@ -590,12 +602,12 @@ def parse_peer_address(address: str) -> tuple[str, int]:
 
 
 def parse_peer_addresses(addresses: object, source: str) -> tuple[str, ...]:
-    """Parse the addresses of other nodes, given as a list or as one string. Errors name the ``source``."""
+    """Parse a list or a comma-separated string of node addresses. ``source`` names the setting in error messages."""
     return cast("tuple[str, ...]", _SETTINGS_OF_FIELDS["bootstrap"].read(addresses, source))
 
 
 def parse_http_address(address: str) -> tuple[str, int, bool]:
-    """Parse the address that the gateway listens on into ``(host, port, has_tls)``. A port alone means 127.0.0.1.
+    """Parse the gateway's listening address into ``(host, port, has_tls)``. The default host is 127.0.0.1.
 
     Raises ``ConfigurationError``.
     """
@@ -608,7 +620,7 @@ def parse_http_address(address: str) -> tuple[str, int, bool]:
 
 
 def parse_zmq_address(address: str) -> tuple[str, int]:
-    """Parse the address of the ZeroMQ frontend. A port alone means 127.0.0.1. Raises ``ConfigurationError``."""
+    """Parse the address of the ZeroMQ frontend. The default host is 127.0.0.1. Raises ``ConfigurationError``."""
     try:
         return parse_http_address(f"http://{address.removeprefix('tcp://')}")[:2]
     except ConfigurationError:
@@ -630,7 +642,7 @@ def parse_etcd_address(address: str) -> EtcdAddress:
 
 
 def _tls_files(address: re.Match[str]) -> TlsFiles:
-    """Parse the query of an address: ``?cacert=FILE&cert=FILE&key=FILE``."""
+    """Parse the TLS options in an address's query string: ``?cacert=FILE&cert=FILE&key=FILE``."""
     scheme = address["scheme"]
     files: dict[str, Path] = {}
     for item in filter(None, (address["query"] or "").split("&")):
@@ -701,7 +713,7 @@ def _parse_dns_address(address: str) -> DnsAddress:
 
 
 def without_secrets(address: str) -> str:
-    """The address without user, password and token, for messages and logs."""
+    """Return the address without its credentials, for use in messages and logs."""
     return re.sub("://[^@/]*@", "://", address)
 
 
@@ -726,7 +738,7 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
 
 
 def _advertised_form(text: str) -> str:
-    """Suggest the right form of an advertised address, similar to what was written if possible."""
+    """Return the end of the error message "address ... is not ...", with an example of a valid advertised address."""
     host, _, port = text.rpartition(":")
     if _is_ipv6(host) and port.isdigit():
         return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
@@ -767,12 +779,12 @@ def _port(text: str | None, address: str) -> int:
 
 
 def _is_clear(host: str) -> bool:
-    """Whether the text is recognisable as a host without a scheme and a port."""
+    """Whether ``host`` is clearly a host name or an IP address, rather than an arbitrary word."""
     return host in ("*", "localhost") or host.startswith("[") or "%" in host or "." in host.rstrip(".")
 
 
 def _form(host: str) -> str:
-    """Suggest the right form of an address, similar to what was written if possible."""
+    """Return the end of the error message "address ... is not ...", with an example of a valid address."""
     if _is_ipv6(host):
         shorter, _, port = host.rpartition(":")
         or_with_port = f", or tcp://[{shorter}]:{port}" if port.isdigit() and _is_ipv6(shorter) else ""
@@ -844,16 +856,16 @@ class Setting(Struct, frozen=True):
 
     @property
     def flag(self) -> str:
-        """The command-line flag: ``--log-level``."""
+        """The command-line flag, such as ``--log-level``."""
         return "--" + self.key.replace("_", "-")
 
     @property
     def variable(self) -> str:
-        """The environment variable: ``ZMESH_LOG_LEVEL``."""
+        """The name of the environment variable, such as ``ZMESH_LOG_LEVEL``."""
         return "ZMESH_" + self.key.upper()
 
     def read(self, value: object, source: str) -> Value:
-        """Convert a value, which may be a string or have its type already. Errors name the ``source``."""
+        """Convert ``value`` to this setting's type. ``source`` says where the value came from, for error messages."""
         items = _items(value, self.separator) if self.kind is ValueKind.LIST else None
         match self.kind:
             case ValueKind.TEXT if isinstance(value, str):
@@ -894,7 +906,7 @@ def _directory(path: str | bytes, source: str) -> Path:
 
 
 def user_path(text: str) -> Path:
-    """Expand ``~`` in a path from an environment variable or the node's prompt, where no shell has expanded it."""
+    """Expand ``~`` in a path that has not passed through a shell, such as the value of an environment variable."""
     try:
         return Path(text).expanduser()
     except RuntimeError:  # No such user exists, so treat the ~ as part of the file name.
@@ -902,7 +914,7 @@ def user_path(text: str) -> Path:
 
 
 def _items(value: object, separator: str) -> list[str] | None:
-    """The items of a list, or of one string with separators; None for any other value."""
+    """Split a string, or each string of a list, at ``separator``. Returns None if ``value`` has another type."""
     texts = [value] if isinstance(value, str) else value
     if not isinstance(texts, Iterable) or isinstance(texts, bytes | Mapping):
         return None
@@ -994,7 +1006,7 @@ def _origin(text: str) -> str:
 
 
 def _validated_by(parse: Callable[[str], object]) -> Callable[[str], str]:
-    """A parser that validates a string with ``parse``, and returns the string without surrounding whitespace."""
+    """Return a function that strips a string, validates it with ``parse``, and returns the stripped string."""
 
     def validate(text: str) -> str:
         parse(text.strip())
@@ -1241,7 +1253,7 @@ PLAIN_SETTINGS: dict[str, Any] = {
 def chosen_elsewhere(
     settings: Iterable[Setting], flags: Mapping[str, object] = {}, environment: Mapping[str, str] | None = None
 ) -> dict[str, Value]:
-    """Read the values of these settings from ``flags``, the variables and the file of ``--config``.
+    """Read ``settings`` from the command-line flags, the environment variables and the settings file.
 
     Returns the values by key. A flag overrides a variable, which overrides the file. Raises ``ConfigurationError``.
     """
@@ -1267,7 +1279,7 @@ def chosen_elsewhere(
 
 
 def _transport_as_tls(values: dict[str, Value], names: str) -> dict[str, Value]:
-    """Replace ``transport`` by ``tls`` in the values of one source. They are two spellings of the same setting."""
+    """Convert the ``transport`` setting in ``values`` to the equivalent ``tls`` setting."""
     if _TRANSPORT.key in values:
         is_tls = values.pop(_TRANSPORT.key) == "tls"
         if values.setdefault(_TLS.key, is_tls) != is_tls:
@@ -1276,10 +1288,7 @@ def _transport_as_tls(values: dict[str, Value], names: str) -> dict[str, Value]:
 
 
 def read_settings_file(path: str) -> dict[str, Value]:
-    """Read the values of a TOML file, by key.
-
-    Raises ``ConfigurationError`` with the file, and the line of a syntax error.
-    """
+    """Return the settings in a TOML file. Raises ``ConfigurationError`` if the file is unreadable or invalid."""
     # The import is deferred, because few programs have a settings file.
     import tomllib
 
@@ -1304,7 +1313,7 @@ def read_settings_file(path: str) -> dict[str, Value]:
 
 
 def _text_of(path: str) -> str:
-    """Read a text file as UTF-8, or as UTF-16 if it has a byte order mark. Converts line ends."""
+    """Read a UTF-8 or UTF-16 text file, and normalize its line endings."""
     try:
         data = user_path(path).read_bytes()
     except OSError as error:
@@ -1319,7 +1328,7 @@ def _text_of(path: str) -> str:
 
 
 def _split_toml_error(message: str, text: str) -> tuple[str, int]:
-    """Split the message of tomllib into the text and the line number, which is at its end."""
+    """Split a tomllib error message into ``(description, line number)``. ``text`` is the TOML document."""
     match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
     if match is None:
         return message, 1
@@ -1327,7 +1336,7 @@ def _split_toml_error(message: str, text: str) -> tuple[str, int]:
 
 
 def nearest(word: str, known: Collection[str]) -> str:
-    """Suggest the most similar known word, as ``"; did you mean 'name'?"``, or list all if none is similar."""
+    """Return a hint for an error message: the known word closest to ``word``, or all known words if none is close."""
     # The import is deferred, because only error messages need it.
     import difflib
 

@@ -1,8 +1,8 @@
-"""Limits the memory of messages that arrive while the user's program is not calling a blocking driver.
+"""Limits the memory used by messages that arrive while the user's program is busy with other work.
 
-ZeroMQ's receive limit, ``RCVHWM``, is unsuitable: it counts messages instead of bytes, and exposes a bug by which a
-peer can abort the process (libzmq #3937). ZeroMQ's queues are therefore unbounded, and one thread per process empties
-them into backlogs that have a size limit. That thread sends no heartbeats, so peers can still detect a hung program.
+ZeroMQ's own limit, ``RCVHWM``, counts messages instead of bytes. It also exposes a bug that lets a peer abort the
+process (libzmq #3937). So ZeroMQ's queues are left unbounded, and a background thread empties them into size-limited
+backlogs. That thread sends no heartbeats, so peers can still detect a hung program.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class BacklogOverflow(Exception):
 
 
 class Backlog:
-    """Buffers messages until the user's next call. On overflow, the oldest are dropped, but one is always kept."""
+    """A size-limited buffer of received messages. On overflow, it drops the oldest messages, but never the newest."""
 
     def __init__(self, limit_bytes: float) -> None:
         self._limit_bytes = limit_bytes
@@ -62,14 +62,17 @@ class Backlog:
             except zmq.Again:
                 break
             except MessageTooLarge as error:
-                # Store a copy of the error, because the original's traceback keeps the frames in memory.
+                # Store a copy of the error, because the original's traceback keeps the large message in memory.
                 self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)
             else:
                 self._append(message, held_bytes(message))
         return bool(self._entries)
 
     def pop(self) -> list[bytes]:
-        """Return the oldest message. Raises ``BacklogOverflow`` or ``MessageTooLarge`` in place of dropped messages."""
+        """Remove and return the oldest message.
+
+        If messages were dropped at this position, raise ``BacklogOverflow`` or ``MessageTooLarge`` instead.
+        """
         if self._dropped:
             dropped = self._dropped
             self._dropped = 0
@@ -114,7 +117,7 @@ class DrainThread:
                     self._running = (thread, stop)
 
     def remove(self, drain: Callable[[], None], *, waits: bool = True) -> None:
-        """Unregister a function. Removing the last function stops the thread, and ``waits`` also joins it."""
+        """Unregister a function. If it was the last one, stop the thread, and join the thread if ``waits`` is true."""
         with self._lock:
             self._drains.pop(drain, None)
             thread = None if self._drains else self._signal_stop()

@@ -64,13 +64,16 @@ class Frontend(enum.StrEnum):
 
 
 class ClientRights:
-    """What one client may do.
+    """Decides what one client may do.
 
-    This base class is for the machine's own user, who has no token, and so has the rights of the node. The node
-    enforces its own rights, so only subscriptions are checked here. ``Caller`` adds the restrictions of a token.
+    This base class represents a local user without a token, who has the same rights as the node. It checks only
+    subscriptions, because the node checks all other actions. The subclass ``Caller`` adds the restrictions of a token.
 
-    There are three kinds of check. ``may`` only answers, and is for filtering lists. ``decide`` raises and records a
-    refusal. ``check`` also repeats the decision for as long as the running request lasts.
+    Three methods check an action:
+
+    - ``may`` returns True or False.
+    - ``decide`` raises ``Refused`` if the action is forbidden, and records the refusal.
+    - ``check`` calls ``decide`` now, and again whenever the rights change during the current request.
 
     In all three methods, ``act`` is an ``Act`` or its string value, such as "subscribe to". Depending on ``act``,
     ``target`` is a capability, a group, a key, or the id of the agent that receives a message.
@@ -89,11 +92,11 @@ class ClientRights:
 
     @property
     def owner(self) -> str:
-        """The owner that is stored with the client's jobs; "" without a token."""
+        """The owner name that is stored with the client's jobs, or "" if the client has no token."""
         return ""
 
     def may(self, act: str, target: str | int) -> bool:
-        """Whether the action is allowed. Nothing is counted or recorded, so use this to filter lists."""
+        """Whether the action is allowed. This records no refusal, so it suits filtering what a client can see."""
         return self._node_may(act, target)
 
     def _node_may(self, act: str, target: str | int) -> bool:
@@ -105,7 +108,7 @@ class ClientRights:
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
-        """Raise ``Refused`` unless the action is allowed. Violations are counted even if the policy is not enforced."""
+        """Raise ``Refused`` if the action is forbidden. A policy that is not enforced only counts the violation."""
         if not self._node_may(act, target):
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
@@ -125,7 +128,10 @@ class ClientRights:
         return True
 
     def check_valid(self) -> None:
-        """Raise ``Unauthenticated`` if the token is expired or revoked. Call this after each wait, before any I/O."""
+        """Raise ``Unauthenticated`` if the token is expired or revoked.
+
+        A token can become invalid during any ``await``, so call this again right before acting for the client.
+        """
 
     def record_refusal(self, error: BaseException | None) -> None:
         """Record the error that has ended a request, if it is a ``Refused`` that has not been recorded yet."""
@@ -188,8 +194,8 @@ class Caller(ClientRights):
     def owner(self) -> str:
         """The owner of the caller's jobs. It is the token's name, so that a renewed token keeps its jobs.
 
-        A generated name such as "token-1" may later be given to another user, who must not inherit the jobs. Such a
-        name therefore gets a part of the token's digest as a suffix.
+        A generated name such as "token-1" may later be given to another user, who must not inherit the jobs. So part of
+        the token's digest is appended to generated names.
         """
         return f"{self.name}~{self._token.digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else self.name
 
@@ -203,7 +209,7 @@ class Caller(ClientRights):
         return Caller(self.network, self.frontend, self._tokens, self._token)
 
     def has_same_token(self, other: Caller) -> bool:
-        """Whether both callers use the very same token. Two tokens with the same name do not count."""
+        """Whether both callers use the same token. This compares digests, because two tokens can share a name."""
         return self._token.digest == other._token.digest
 
     def renew(self, other: Caller) -> None:
@@ -267,7 +273,7 @@ class Caller(ClientRights):
         return self._is_valid
 
     def refresh(self, known: Mapping[bytes, Token], at_ms: int) -> None:
-        """Compare the token with the token file, and notify the listeners if it has changed or is now invalid."""
+        """Reload the caller's token from ``known``. Notify the listeners if the token has changed or become invalid."""
         token = known.get(self._token.digest)
         if token is None or at_ms >= token.expires_ms:
             self._set_token(None)
@@ -307,19 +313,19 @@ def _why_invalid(token: Token) -> str:
 
 
 class AuthorizedRequest:
-    """Keeps one request authorized while it runs. It is a context manager for the request's task.
+    """A context manager that aborts a request when the client loses the right to make it.
 
-    A request can last for hours, as a stream or a watch does, so one check at its start is not enough. If an action
-    that the request has checked is forbidden later, or its token becomes invalid, the task is cancelled, and the
-    ``with`` block raises ``Refused``.
+    A streaming request can last for hours, so one check at its start is not enough. The request's checks are repeated
+    whenever the policy or the token changes. If a check fails, the request's task is cancelled, and the ``with`` block
+    raises ``Refused``.
     """
 
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """With ``needs_token=False``, the request keeps running after its token has expired or was revoked.
+        """With ``needs_token=False``, the request keeps running even if its token expires or is revoked.
 
-        The frontend must then not send the results to the client while the token is invalid.
+        In that case, the frontend must withhold the results until the client has a valid token.
         """
         self.rights = rights
         # These (action, target) pairs are authorized again whenever the client's rights change.
@@ -371,14 +377,16 @@ class AuthorizedRequest:
         if self.refusal is not None:
             return
         self.refusal = error
-        # Cancel the request's task, unless that task is running this code. In that case it is checking the token
-        # itself, and is about to get the error from that check.
+        # Do not cancel the current task. It got here by checking its own token, and that check will raise the error.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
 
 
 async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
-    """Yield a generator's items, and None whenever the rights may have changed. Closes the generator at the end."""
+    """Yield each item of the generator ``items``, and close the generator at the end.
+
+    Between items, yield None whenever the client's rights may have changed.
+    """
     wakeup = asyncio.Event()
     has_changed = False
 
@@ -412,11 +420,10 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
 
 
 class TokenValidator:
-    """Turns bearer tokens into callers, and notifies the callers whose tokens expire or are revoked.
+    """Authenticates tokens, and notifies each ``Caller`` when its token expires or is revoked.
 
-    Tokens are stored in a file on the gateway's machine, which ``zmesh token`` changes from another process. A request
-    checks the file whenever it acts. This class also polls the file on behalf of idle callers, such as subscribers that
-    are waiting for a message.
+    Tokens are stored in a file on the gateway's machine, and ``zmesh token`` can change that file at any time. Active
+    requests check the file before each action. This class polls the file for idle callers, such as waiting subscribers.
     """
 
     def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:
@@ -429,7 +436,7 @@ class TokenValidator:
         self._poll_timer: asyncio.TimerHandle | None = None
 
     def known(self) -> Mapping[bytes, Token]:
-        """The tokens in the file, by their digests. Raises ``KeystoreError``."""
+        """Return the tokens in the token file, keyed by digest. Raises ``KeystoreError``."""
         known = self._tokens.known()
         if known is not self._known:
             gone = {digest: token for digest, token in self._known.items() if digest not in known}
@@ -494,6 +501,6 @@ class TokenValidator:
             caller.refresh(known, at_ms)
 
     def close(self) -> None:
-        """Stop polling, because the gateway stops."""
+        """Stop polling the token file."""
         if self._poll_timer is not None:
             self._poll_timer.cancel()

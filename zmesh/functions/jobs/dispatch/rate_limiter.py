@@ -14,16 +14,16 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-# After a job starts, its rate-limit permit is unavailable for a cooldown. A new dispatcher estimates how much of that
-# is left from another machine's wall clock. The clock may be wrong, so the dispatcher waits at least this long, or for
-# the full cooldown if that is shorter.
+# After a job starts, its rate-limit permit is unavailable for a cooldown period. A new dispatcher uses another
+# machine's timestamp to compute the remaining cooldown. That timestamp may be wrong, so the dispatcher never shortens a
+# cooldown to less than this.
 MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
 class RatePermit(Struct, array_like=True, frozen=True):
     """The stored value of a rate-limit permit. Starting a job requires one permit."""
 
-    # This names the worker that has claimed a job with the permit, until that worker returns the permit.
+    # This is the worker that holds the permit, or "" if no worker does.
     worker: str = ""
     written_ms: int = 0
 
@@ -61,13 +61,13 @@ class RateLimiter:
         return int(key.removeprefix(self._store.keys.permit)), self._revisions[key]
 
     def release(self, number: int, revision: int) -> None:
-        """Free a reserved permit when its offer ends, unless a claim has taken the permit meanwhile."""
+        """Undo ``reserve``. This does nothing if a worker has used the permit, which changes the permit's revision."""
         key = f"{self._store.keys.permit}{number}"
         if self._revisions[key] == revision:
             self._free[key] = None
 
     def update(self, entry: KeyValue, *, is_initial: bool) -> None:
-        """Apply a change of a permit. ``is_initial`` means that it was written before the watch started."""
+        """Apply a permit's changed store entry. ``is_initial`` is true for entries that were read at startup."""
         key = entry.key
         if key not in self._revisions or entry.mod_revision <= self._revisions[key]:
             return
@@ -85,8 +85,8 @@ class RateLimiter:
             return
         cooldown_s = self._cooldowns_s[key]
         if is_initial:
-            # The permit was used before this dispatcher started, so deduct the time since then. Otherwise, each restart
-            # would begin the cooldown again, and a long cooldown might never end.
+            # The permit was used before this dispatcher started, so subtract the elapsed time from the cooldown.
+            # Otherwise, frequent restarts could keep a long cooldown from ever ending.
             age_s = (self._store.runtime.wall_ms() - permit.written_ms) / 1000
             cooldown_s = min(cooldown_s, max(cooldown_s - age_s, MAX_STARTUP_COOLDOWN_S))
         self._cool_down(key, cooldown_s)
@@ -111,9 +111,9 @@ class RateLimiter:
 
 
 def cooldowns_s(limit: StartRate) -> list[float]:
-    """Return each permit's cooldown, such that all permits together allow the rate of ``limit``.
+    """Return one cooldown per permit. Together, the permits allow the rate of ``limit``.
 
-    Each use of a permit also costs a store write. Cooldowns are at least a second, which makes that delay negligible.
+    Each cooldown is at least a second, so the time needed to write a permit to the store barely lowers the rate.
     """
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)

@@ -20,18 +20,18 @@ from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 
 logger = logging.getLogger("zmesh.jobs")
-# After a write, the scheduler checks again this soon, unless the watch reports a change first.
+# After writing to the store, the scheduler sleeps at most this long before it checks the schedule again.
 RETRY_S: Final = 1.0
 
 
 class Scheduler:
     """Spawns the jobs of a function's cron schedule. Each dispatcher has one scheduler.
 
-    Each worker whose code has a schedule registers as a *candidate*. Only the newest candidate's dispatcher spawns
-    jobs, so a rolling deploy does not switch back and forth between the old and new schedules. Even two active
-    schedulers could not start a run twice: one conditional transaction both spawns the job and records the run.
+    During a rolling deploy, workers can have different schedules. Each worker with a schedule registers in the store as
+    a *candidate*, and only the newest candidate's schedule applies. When no candidate is left, the schedule's stored
+    state is deleted.
 
-    If the schedule is removed from the code, its stored state is deleted once no candidate is left.
+    A run never starts twice, because one conditional transaction both spawns the job and records the run.
     """
 
     def __init__(self, fingerprint: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
@@ -42,7 +42,8 @@ class Scheduler:
         self._runtime = store.runtime
         self._cron = cron
         self._open_jobs = open_jobs
-        # This maps the store key of each worker that has a schedule to (registration revision, fingerprint).
+        # This has an item for each worker that has a schedule. The value is a pair: the store revision at which the
+        # worker registered, and a hash of the worker's job settings.
         self._candidates: dict[str, tuple[int, bytes]] = {}
         self._state: ScheduleState | None = None
         # The revision is 0 while the store has no state for the schedule.
@@ -51,7 +52,7 @@ class Scheduler:
         self._wakeup = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
-        """Apply a change from the store: either the schedule's state, or a worker's registration as a candidate."""
+        """Apply a changed store entry. The entry holds either the schedule's state or a worker's registration."""
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
             self._state = ScheduleState.decode(entry.value) if entry.version else None
@@ -67,7 +68,10 @@ class Scheduler:
             self._wakeup.set()
 
     async def run(self, loaded: asyncio.Event) -> NoReturn:
-        """Spawn scheduled jobs until cancelled. Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        """Spawn scheduled jobs until cancelled.
+
+        Raises ``Refused`` if the store denies access, or ``PeerLost`` if this node leaves the mesh.
+        """
         try:
             while True:
                 await loaded.wait()
@@ -76,7 +80,8 @@ class Scheduler:
                 delay_s: float | None = RETRY_S
                 try:
                     delay_s = await self._advance()
-                except MinorityPartition:  # The store reports its own outage.
+                # The store is unavailable, and reports that incident itself. Retry later.
+                except MinorityPartition:
                     pass
                 except BacklogFull as error:
                     self._report(f"a scheduled run is overdue: {error}")
@@ -120,8 +125,8 @@ class Scheduler:
         store = self._store
         guards = unchanged(store.keys.schedule, self._state_revision), absent(store.keys.open + before.last_job_id)
         is_spawned = await store.spawn_scheduled(after.last_job_id, after.last_ms, guards, self._put(after))
-        # Either a guard has failed, or a job with this run's id exists already. In the second case, mark the run as
-        # started, so that the schedule advances. In the first case, this write fails too.
+        # The spawn fails if this run's job already exists. Record the run as started anyway, so that the schedule
+        # advances. If the spawn failed because of ``guards``, this write has no effect either.
         if not is_spawned:
             await store.strong.transact(Txn(guards, (self._put(after),)), store.timeout_s)
         elif after.skipped > before.skipped:

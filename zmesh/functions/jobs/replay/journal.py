@@ -29,21 +29,24 @@ from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
-# A job can record this many step results, answers and sleeps. All of them are read when it resumes.
+# A job can record at most this many steps, because a worker reads them all to resume the job. Sleeps and waits for
+# outside input count as steps.
 MAX_STEPS: Final = 10_000
 # The size of a job's history is limited, because a worker holds it in memory to replay it.
 MAX_DATA_BYTES: Final = 256 * KIB * KIB
-# The job's size in its stored status may lag by this much, which saves status writes.
+# A job's status includes the size of its history. To save writes, that size is updated only after growing this much.
 DATA_BYTES_TOLERANCE: Final = 256 * KIB
-# A batch leaves room in its transaction for the writes of the job's status and timeline.
+# A batch has at most this many writes. The rest of a transaction is reserved for updates such as the job's status.
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 # A transaction has at most this size, unless a single value is larger.
 BATCH_BYTES: Final = 256 * KIB
-STATUS_INTERVAL_S: Final = 0.2  # Background writes are at least this far apart.
-# This prefix keeps workers of storage format 5 from running a job of format 6. Such a worker can see the job after an
-# older caller retries it, and does not check the job's format number. It does, however, decline a job whose stored
-# defaults (``JOB_DEFAULTS``) it cannot decode. So the prefix encodes defaults for an argument that no function has. The
-# array's final None is cut off, and the real defaults are appended in its place.
+# This is the minimum interval between background writes of a job's status.
+STATUS_INTERVAL_S: Final = 0.2
+# This prefix keeps old workers (storage format 5) from running a job of format 6. An old worker can get such a job when
+# an old client retries it. Old workers ignore the format number, but decline a job whose stored default values are
+# invalid. So the prefix adds a default for an argument that no function has.
+#
+# ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
 FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
     [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
 )[:-1]
@@ -56,14 +59,14 @@ def _nothing() -> None:
 
 
 class Group:
-    """Writes that belong in one transaction."""
+    """A group of writes that must be stored in the same transaction."""
 
     __slots__ = ("is_dropped", "is_outcome", "writes")
 
     def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
         self.writes = writes
-        # If true, the writes store outcomes that the job's code has not seen yet. Such writes are dropped if the job is
-        # cancelled.
+        # This is true if the writes record a result or error that the job's code has not received yet. Such writes are
+        # dropped if the job is cancelled.
         self.is_outcome = is_outcome
         self.is_dropped = False
 
@@ -76,27 +79,28 @@ class JobJournal:
     """
 
     def __init__(self, claim: Claim, lifecycle: Lifecycle, prefix: str, refresh_status: Callable[[], None]) -> None:
-        """``refresh_status`` brings the claim's record up to date, before each write."""
+        """``refresh_status`` is called before each flush, to update the job's status in ``claim.record``."""
         self.prefix = prefix
         self.legacy = LegacyResults()
         self.data_bytes = 0
-        # This maps each of the job's data keys to its step, or to None. The steps are in recorded order.
+        # This maps each of the job's store keys to the step stored there, oldest first. Keys of other data map to None.
         self.keys: dict[str, JobStep | None] = {}
         self._claim = claim
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
-        # This is the value of ``JOB_DEFAULTS`` without the ``FORMAT_6_GUARD`` prefix.
+        # These are the job's encoded default values, which are stored under the key ``JOB_DEFAULTS``.
         self._defaults = b""
         self._is_format_6 = False
         self._timeline = Timeline(prefix)
-        # These are the history entries of the job and of the steps that may still run, by scope id and entry key.
+        # This holds the history entries that may still be replayed. The outer key identifies the job or step that
+        # recorded the entry, and the inner key is ``Entry.key``.
         self._entries: dict[str, dict[str, Entry]] = {}
         self._groups: deque[Group] = deque()
-        # These count the groups of writes that have been queued and stored so far.
+        # ``_added`` counts the groups of writes that were queued, and ``_written`` those that reached the store.
         self._added = 0
         self._written = 0
-        # No operation may start until ``_written`` has reached this number (see ``add_barrier``).
+        # The job must not start its next operation until ``_written`` reaches this number (see ``add_barrier``).
         self._barrier = 0
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
@@ -108,7 +112,7 @@ class JobJournal:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def load(self, data: Sequence[KeyValue]) -> dict[str, bytes]:
-        """Load what earlier attempts have stored. Returns the values that are not history entries, by name."""
+        """Load the history entries that earlier attempts have stored. Returns the rest of ``data``, keyed by name."""
         others = {}
         for stored in sorted(data, key=lambda stored: stored.create_revision):
             name = stored.key.removeprefix(self.prefix)
@@ -120,7 +124,7 @@ class JobJournal:
             entry = decode_entry(stored.value)
             if entry.name:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                # Set the record's format number again, because an older zmesh drops it when rewriting the record.
+                # Restore the job's storage format number. An older zmesh drops that field when it rewrites the job.
                 if entry.needs_format_5:
                     self._claim.require_format_5()
             else:
@@ -139,7 +143,7 @@ class JobJournal:
         return others
 
     def decode_entries(self, data: Sequence[KeyValue]) -> list[Entry]:
-        """Decode the entries of format 5 or later."""
+        """Decode the history entries in ``data``. Entries older than storage format 5 have no name, and are skipped."""
         prefixes = self.prefix + JOB_STEP, self.prefix + JOB_EVENT
         entries = (decode_entry(stored.value) for stored in data if stored.key.startswith(prefixes))
         return [entry for entry in entries if entry.name]
@@ -174,7 +178,7 @@ class JobJournal:
         self._steps += change
 
     def put(self, entry: Entry) -> Put:
-        """Count an entry as part of the history, and return its write, which the caller must queue with ``add``."""
+        """Add an entry to the job's history. Returns a ``Put``, which the caller must pass to ``add``."""
         name = entry.key
         value = encode_entry(entry)
         self.keys[self.prefix + name] = entry.step if entry.is_listed else None
@@ -193,7 +197,7 @@ class JobJournal:
         return Put(self.prefix + name, value)
 
     def require_format_6(self) -> None:
-        """Keep workers that lack storage format 6 from running the job. Call this before storing such data."""
+        """Keep older workers from running the job. Call this before storing data that needs storage format 6."""
         if not self._is_format_6:
             self._is_format_6 = True
             self._claim.update(format=JOB_FORMAT)
@@ -216,7 +220,7 @@ class JobJournal:
         return group
 
     def add_barrier(self, *writes: Write) -> None:
-        """Queue writes that must be stored before the next operation starts, such as a timeout that the code saw."""
+        """Queue writes that must reach the store before the job starts its next operation, such as a step."""
         self.add(*writes)
         self._barrier = self._added
         self.flush_soon(0.0)
@@ -236,7 +240,7 @@ class JobJournal:
         return self._written < self._barrier or self._claim.is_stored_as_suspended
 
     async def flush(self) -> None:
-        """Store all queued writes and the status. Tasks that the job can cancel must use ``flush_shielded``."""
+        """Store all queued writes and the job's status. Use ``flush_shielded`` if the job may cancel this task."""
         added = self._added
         async with self._lock:
             self._refresh_status()
@@ -297,7 +301,7 @@ class JobJournal:
     def _with_timeline(self, writes: list[Write]) -> list[Write]:
         """Return ``writes``, plus an update of the job's timeline if one is needed.
 
-        The timeline lets callers list the latest steps without reading their results.
+        The timeline is a stored list of the job's latest steps, without their results.
         """
         for write in writes:
             step = self.keys.get(write.key)
