@@ -35,7 +35,8 @@ class Node:
         if process.stdin is None or process.stdout is None:
             raise DemoFailed(f"{name} was started without pipes")
         self.name = name
-        self.agent_id = 0  # The node's banner provides the id of its echo agent.
+        # This is the id of the node's echo agent. ``introduce`` sets it.
+        self.agent_id = 0
         self._process = process
         self._commands = process.stdin
         self._output = process.stdout
@@ -56,17 +57,20 @@ class Node:
         return cls(name, process)
 
     async def introduce(self) -> Event:
-        """Wait for the node's startup banner, and read the id of its echo agent from it."""
+        """Wait for the node's startup banner, set ``self.agent_id`` from the banner, and return the banner."""
         banner = await self.expect(lambda event: event["event"] == "banner", "to say who it is")
         self.agent_id = banner["agents"][0]["agent_id"]
         return banner
 
     def latest(self, kind: str) -> Event:
-        """The last event of this kind."""
+        """Return the most recent event of the given kind."""
         return next(event for event in reversed(self._events) if event["event"] == kind)
 
     async def type(self, command: str, answers: str = "") -> Event:
-        """Send a command to the node's prompt, and wait for the result."""
+        """Send a command to the node's prompt, and wait for the result.
+
+        ``answers`` is the command name to expect in the result. It defaults to the first word of ``command``.
+        """
         name = answers or command.split()[0]
         seen = len(self._events)
         self._commands.write(f"{command}\n".encode())
@@ -101,7 +105,7 @@ class Node:
         return await self.expect(lambda e: e["event"] == "message" and e["payload"] == text, f"to hear {text!r}")
 
     async def sees(self, event: str, other: Node) -> Event:
-        """Wait for this event about the other node."""
+        """Wait until this node reports an event about ``other``, such as "node_joined"."""
         return await self.expect(
             lambda e: e["event"] == event and e["node"]["node_id"] == other.name, f"to see that {other.name} {event}"
         )

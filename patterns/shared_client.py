@@ -1,6 +1,7 @@
-"""Shared client: one client that any thread may call, with many requests at a time (docs/patterns/shared-client.md).
+"""Shared client: a thread-safe client that supports concurrent requests (docs/patterns/shared-client.md).
 
-ZeroMQ sockets are not thread-safe, so this client keeps its socket in a dedicated thread. It retries like Lazy Pirate.
+ZeroMQ sockets are not thread-safe, so this client keeps its socket in a dedicated thread. It retries requests that time
+out, as in ZeroMQ's Lazy Pirate pattern.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ from zmesh.patterns.machine.sockets import Context, Options
 class AsyncSharedClient(AsyncHandle[list[bytes]]):
     """A request-reply client with retries, which any number of asyncio tasks can use concurrently.
 
-    The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. The server must be a REP socket,
-    or must copy all frames up to the empty one into its reply.
+    The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. The server must echo each
+    request's envelope, as a REP socket does. The envelope is all frames up to the empty delimiter frame.
     """
 
     def __init__(
@@ -136,7 +137,7 @@ class SharedClient:
         """Send an idempotent request without waiting for the reply, for example from a GUI.
 
         Args:
-            frames: The frames of the request, or its value. Do not change them until the future is done.
+            frames: The request's frames, or one value if a codec is set. Do not change them until the future is done.
 
         Returns:
             A future for the reply, or for the error that ``request`` would raise. Its callbacks run on the client's

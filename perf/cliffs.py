@@ -81,7 +81,7 @@ class Pair:
 
 
 def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: argparse.Namespace) -> None:
-    """Measure the rows on one event loop, with one pair of processes for each setup."""
+    """Measure each row of the result tables. Rows with the same ``setup`` share one pair of node processes."""
     with ExitStack() as outer:
         default = Pair(outer, DEFAULT, loop, options.scale)
         for setup in dict.fromkeys(use.setup for _, use in rows):

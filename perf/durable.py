@@ -85,7 +85,7 @@ PROFILE_LINES = 25
 
 @side
 async def send_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run ``job.in_flight`` tasks, each of which sends a message and waits for its receipt before the next."""
+    """Send messages from ``job.in_flight`` concurrent tasks. Each task waits for a receipt after every message."""
     agent = await _ready(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
@@ -123,7 +123,7 @@ async def _send_some(agent: zmesh.Agent, payload: bytes, count: int, pattern: st
 
 @side
 async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Time the delivery of one message at a time, and an fdatasync on the same disk."""
+    """Measure the delivery latency of single messages. For comparison, also time fdatasync on the same disk."""
     agent = await _ready(network)
     await _one_by_one(agent, job.warmup, job.size - 1)
     await channel.wait_async()

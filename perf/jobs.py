@@ -15,14 +15,14 @@ Run: ``python perf/jobs.py --case rate``. The other systems are downloaded into 
 - ``memory/queue``, ``memory/stored``: the memory of a worker with 100,000 queued jobs, and of a voter that stores 1 GB.
 - ``output``: the delay from ``context.emit`` to a reader, with three voters. 100 jobs each emit 50 tokens per second.
 - ``crowd``: the CPU time per job with 100,000 queued jobs and 10,000 that wait for input, relative to a queue of 1,000.
-  There are three voters, and ``lost`` counts how many of three locks and three singletons were lost meanwhile.
+  There are three voters. The mesh also holds three locks and three singletons, and ``lost`` counts how many it loses.
 - ``delayed``: the CPU time per job and the idle CPU time with 100,000 delayed jobs, relative to 1,000.
 - ``keys``: the CPU time per job with 10,000 concurrency keys, relative to 1,000.
 - ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: the CPU time and memory for 9,990 sequential or concurrent
   steps of one job, and for 32,000 jobs, relative to a tenth of that size.
 
-The relative results are called ``times_the_other``. ``workers`` and ``copies`` count all traffic on the loopback
-interface, so nothing else may use it meanwhile.
+Ratios are reported as ``times_the_other``. The cases ``workers`` and ``copies`` count all traffic on the loopback
+interface, so run them on an otherwise idle machine.
 
 In ``rate`` and ``start``, each system has a server that fsyncs every commit, one worker and a blocking client, all
 connected by Unix sockets. The servers of zmesh are one or three Raft voters. DBOS uses a queue, which it polls every

@@ -44,8 +44,8 @@ from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------
 
-# A frame counts with its encoded size plus the overhead of ZMTP and CURVE. The overhead of TCP/IP depends on how the
-# kernel packs frames, and ``TCP_IP_BYTES`` assumes one packet per frame.
+# Traffic is counted as each frame's encoded size plus the overhead of ZMTP and CURVE. The estimate of the TCP/IP
+# overhead assumes that the kernel sends each frame in a separate packet.
 
 # ZMTP adds flags and a length. CURVE adds a command name, a nonce, an authenticator and one byte of flags.
 ZMTP_CURVE_BYTES: Final = 35
@@ -64,7 +64,7 @@ class UnfetchedRecords(RecordStore):
 
 
 class GossipOnly(Membership):
-    """The membership state machine, which here does not fetch the nodes' membership records."""
+    """A membership state machine that gossips, but never fetches membership records."""
 
     records_type = UnfetchedRecords
 
@@ -132,7 +132,7 @@ class SimulatedMesh:
         self.mesh.dark.add(name)
 
     def deaths_since(self, when: float) -> dict[str, list[float]]:
-        """For each node declared dead since ``when``, list how many seconds after ``when`` each peer learned of it."""
+        """Map each node declared dead since ``when`` to its peers' detection times, in seconds after ``when``."""
         deaths: dict[str, list[float]] = {}
         for at, _, told in self.mesh.told:
             if told.kind is MemberEventKind.DIED and at >= when:
@@ -158,8 +158,8 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 # -- the baseline: plain SWIM ------------------------------------------------------------------------------------------
 
-# In plain SWIM, a node is removed when a single peer suspects it, unless it refutes the suspicion in time. That peer
-# needs no confirmation, does not probe the node's port, and ignores its own slowness. The timers are those of zmesh.
+# In plain SWIM, one peer's suspicion is enough to remove a node, unless the node refutes it in time. The peer does not
+# probe the node's port, and does not consider that it may be slow itself. This baseline uses zmesh's timeouts.
 
 
 class _PlainDetector(FailureDetector):
@@ -167,7 +167,7 @@ class _PlainDetector(FailureDetector):
         """Ignore the result of the probe."""
 
     def forgive(self, late_s: float) -> None:
-        """Do nothing. If this node was paused, plain SWIM blames its peers for the silence during that time."""
+        """Do nothing, because plain SWIM does not extend its timeouts after the local process was paused."""
 
     def _timeout_factor(self, silent: int) -> float:
         return 1.0
@@ -201,7 +201,7 @@ def silent_death(nodes: int, seed: int, _scale: float, settings: MembershipSetti
 
 
 def kill(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
-    """Measure the detection of a killed process, whose kernel closes its connections and refuses new ones."""
+    """Measure how long the other nodes take to detect a killed process on a host that stays up."""
     return _death(SimulatedMesh.joined(nodes, seed, settings=settings), is_kill=True)
 
 

@@ -1,4 +1,4 @@
-"""Run the team on three nodes of a temporary mesh, and serve its page: ``python run.py [PORT]``."""
+"""Run the research agents on a temporary three-node mesh, and serve their web UI: ``python run.py [PORT]``."""
 
 import asyncio
 import os
@@ -62,7 +62,8 @@ async def main(port: str = "8000") -> None:
     if "OPENAI_BASE_URL" not in os.environ:
         print("OPENAI_BASE_URL is not set, so the agents use a scripted model instead of a real one.")
         model = ThreadingHTTPServer(("127.0.0.1", 0), ScriptedModel)
-        model.handle_error = lambda *_: None  # A killed node breaks its connection, which needs no traceback.
+        # Suppress the traceback that the server prints when a killed node drops its connection.
+        model.handle_error = lambda *_: None
         threading.Thread(target=model.serve_forever, daemon=True).start()
         os.environ.update(OPENAI_BASE_URL=f"http://127.0.0.1:{model.server_port}/v1", OPENAI_MODEL="scripted")
     os.environ.setdefault("OPENAI_API_KEY", "unused")
@@ -71,7 +72,7 @@ async def main(port: str = "8000") -> None:
             group.create_task(keep_running(name))
         while len(mesh.registry.agents("library.search")) < len(NODES):  # noqa: ASYNC110  # Every node serves it.
             await asyncio.sleep(0.2)
-        # Make each node publish once now. Until a node has published, it buffers no events for a crashed subscriber.
+        # A node buffers events for crashed subscribers only after its first publish, so make each node publish now.
         await mesh.remote("say").all({"conversation": "lobby", "speaker": "node", "text": "Hello"})
         await uvicorn.Server(uvicorn.Config(app, port=int(port), timeout_graceful_shutdown=1)).serve()
 

@@ -1,4 +1,4 @@
-"""Converts between frames and the user's messages, which are buffers or, with ``codec=``, serialized values."""
+"""Converts the user's messages to and from frames. A message is raw bytes by default, or a value with ``codec=``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Body = Any  # The user sees a message as a list of frames or, with a codec, as o
 
 # Decoding errors are logged at most this often, so that a publisher with the wrong codec cannot flood the log.
 LOG_AGAIN_S: Final = 60.0
-# Arrays of these kinds are fully described by their dtype's name, their shape and their bytes.
+# These are the numpy ``dtype.kind`` codes of arrays that can be rebuilt from a dtype name, a shape and raw bytes.
 PLAIN_DTYPE_KINDS: Final = "biufcmMSU"
 
 
@@ -102,10 +102,10 @@ class FrameCodec:
 
 
 class ValueCodec(FrameCodec):
-    """One value per message, serialized like the arguments of zmesh's functions, and validated on arrival.
+    """A codec that sends one value per message, and validates each received value.
 
-    A value that is a numpy array is not serialized. It is sent as two frames: its dtype and shape as JSON, and its
-    memory.
+    Values are serialized like the arguments of zmesh functions. A numpy array is sent as two frames instead: a JSON
+    header with the dtype and shape, followed by the raw data.
     """
 
     has_values = True
@@ -182,7 +182,7 @@ _SAME_CODEC: Final = "give both sides the same codec"
 
 
 def _array_of(header: bytes, data: bytes) -> Any:
-    """Return a read-only numpy array that shares the memory of ``data``. Raises ``PeerError`` if it is invalid."""
+    """Return a read-only numpy array that shares the memory of ``data``. Raises ``PeerError`` for invalid input."""
     try:
         described = json.loads(header)
         numpy = importlib.import_module("numpy")  # numpy is an optional dependency.

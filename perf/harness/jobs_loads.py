@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 
 JOBS_BY_LOAD = {"burst": 300, "backlog": 100, "trickle": 40, "limited": 40}
-# These are jobs per second, for all workers together.
+# The two rates are in jobs per second, summed over all workers.
 SLOW_RATE = 10
 BACKLOG_RATE = 40
 CONCURRENT_SPAWNS = 32

@@ -34,7 +34,7 @@ Spawn = Callable[[], Callable[[], int]]
 
 
 def began_ns() -> int:
-    """Return the current time. Every system runs this function as its job."""
+    """Return the current time. This function is the job that each benchmarked job queue runs."""
     return time.monotonic_ns()
 
 
@@ -63,7 +63,7 @@ def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
 
 
 def _module(name: str) -> Any:
-    """Import a system, preferring the packages that were downloaded with it to the installed versions."""
+    """Import DBOS or Celery. Packages in its download directory take precedence over installed packages."""
     sys.path.insert(0, str(SERVERS / name))
     return importlib.import_module(name)
 
@@ -149,7 +149,7 @@ def redis(home: Path, port: int = 0) -> Iterator[str]:
 
 
 def _celery(job: Job) -> tuple[Any, Any]:
-    """Return the Celery app and its task. Celery's documentation recommends a large prefetch for short tasks."""
+    """Return the Celery app and its task. The app uses a large prefetch, as Celery recommends for short tasks."""
     url = f"redis+socket://{job.address}"
     app = _module("celery").Celery(broker=url, backend=url)
     app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128, broker_pool_limit=THREADS)
@@ -158,7 +158,7 @@ def _celery(job: Job) -> tuple[Any, Any]:
 
 
 def celery_work(channel: Channel, job: Job) -> None:
-    """Run a Celery worker with the pool that ``job.pattern`` names, until the script sends SIGTERM."""
+    """Run a Celery worker until it receives SIGTERM. ``job.pattern`` is the value of Celery's ``--pool`` option."""
     app, _ = _celery(job)
     channel.tell(address=job.address)
     _run_celery_worker(app, "--pool", job.pattern)

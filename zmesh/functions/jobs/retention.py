@@ -24,7 +24,7 @@ from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn,
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-# This limit applies separately to successful jobs, and to failed or cancelled jobs.
+# Each function keeps up to this many successful jobs, plus up to this many failed or cancelled jobs.
 MAX_RETAINED_JOBS: Final = 10_000
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 RETENTION_RULE: Final = f"finished jobs are kept for a week, up to the last {MAX_RETAINED_JOBS:,} and a size limit"
@@ -34,7 +34,7 @@ RECLAIM_INTERVAL_S: Final = 60.0
 RECLAIM_TO_RATIO: Final = 0.7
 # Finished jobs are kept for at least this long, so that callers can read their results even from a full store.
 RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
-# Even in a full store, finished jobs may use 1/16 of the size limit. Deleting them would free too little to help.
+# Deletion stops when finished jobs use only 1/16 of the store's size limit. Deleting more would free too little space.
 KEPT_DIVISOR: Final = 16
 # Pruning reads the list of all finished jobs, which is expensive. So it runs only after this many more jobs have
 # finished, or when the newly finished jobs add up to 1/16 of the size limit.
@@ -47,14 +47,15 @@ _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
 
 class JobRetention:
-    """Keeps the ended jobs of one function within three limits: their number, their age and their total size.
+    """Limits the number, age and total size of one function's finished jobs.
 
-    Successful jobs are counted separately from failed and cancelled jobs, which somebody may still want to inspect or
-    retry. Each of the two groups may use half of the size limit, plus whatever the other group leaves unused. A job is
-    kept beyond all limits while its parent may still run, since the parent would spawn it again.
+    Successful jobs form one group. Failed and cancelled jobs form another, because somebody may still want to inspect
+    or retry them. Each group may use half of the size limit, plus whatever the other group leaves unused.
 
-    No node is in charge. Any node that has ended a job may prune, and several may do so at once: each deletion is
-    conditional on the job's entry in the list of ended jobs being unchanged.
+    A child job is kept while its parent may still run. If the child were deleted, the parent would spawn it again.
+
+    Any node that has ended a job may prune. Concurrent pruning is safe, because each deletion is a compare-and-swap on
+    the job's entry in the list of finished jobs.
     """
 
     def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime) -> None:
@@ -68,7 +69,10 @@ class JobRetention:
         self._prune_task: asyncio.Task[None] | None = None
 
     def record_end(self, done: TxnDone, size: int) -> None:
-        """Count a finished job, and start pruning if it is due. ``done`` is the reply to ``JobKeys.end_writes``."""
+        """Count a finished job of ``size`` bytes, and start pruning if pruning is due.
+
+        ``done`` is the result of the transaction that ended the job. Its first answer is a count of finished jobs.
+        """
         self._bytes_since_prune += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
@@ -99,7 +103,8 @@ class JobRetention:
                     await retry_until_available(self._record_cause, cause)
                 await self._delete_in_batches(expired)
         except NetworkError as error:
-            # A caller that has cancelled a job may lack permission to delete its steps. A worker deletes them later.
+            # Pruning can fail, for example on a node that is allowed to cancel jobs but not to delete their steps. A
+            # worker will prune the jobs later.
             logger.debug("cannot remove finished jobs right now: %s", error)
 
     async def entries(self) -> list[KeyValue]:
@@ -129,7 +134,7 @@ class JobRetention:
         await retry_until_available(collect_chunks, self._store, self._keys.root)
 
     def _oldest_key(self) -> str:
-        """Return the cutoff key: list entries that sort before it are older than ``RETENTION_MS``."""
+        """Return the cutoff key for expiry. Finished jobs with smaller keys are older than ``RETENTION_MS``."""
         return f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
 
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
@@ -138,7 +143,8 @@ class JobRetention:
         exists: dict[str, bool | None] = {"": False}
         for first in range(0, len(parent_keys), MAX_TXN_OPERATIONS):
             batch = parent_keys[first : first + MAX_TXN_OPERATIONS]
-            if await self._any_exists(batch) is False:  # Usually, all the parents have finished.
+            # Usually all parents have finished, so check the whole batch at once before checking each parent.
+            if await self._any_exists(batch) is False:
                 exists.update(dict.fromkeys(batch, False))
             else:
                 for key in batch:
@@ -161,8 +167,8 @@ class JobRetention:
     async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
         """Delete a batch of finished jobs.
 
-        A job's status is deleted first, so that the job cannot be retried without its steps. Its list entry is deleted
-        last, so that an interrupted deletion can be resumed.
+        Each job's status is deleted first, so that nobody can retry a partly deleted job. The job is removed from the
+        list of finished jobs last, so that an interrupted deletion can be resumed.
         """
         keys = self._keys
         writes: list[Operation] = []

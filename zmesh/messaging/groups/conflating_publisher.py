@@ -1,8 +1,8 @@
-"""Conflation at the publisher, for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
+"""The publisher's side of ``newest=True`` subscriptions (docs/spec/05-broadcast.md, section 11).
 
-A *subject* is a group, a publishing agent and a key. A conflated subscription has a ``ConflationBuffer`` for each
-priority. The buffer keeps the latest message of each subject, and sends a *round* of them when the subscriber has
-requested one. ``conflating_subscriber.py`` is the other side.
+A *subject* is a (group, publishing agent, key) tuple. Each subscription has one ``ConflationBuffer`` per priority,
+which keeps only the latest message of each subject. The subscriber requests these messages in batches, called *rounds*.
+The subscriber's side is in ``conflating_subscriber.py``.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-# These two limits apply to the messages that wait for one ``newest=True`` subscriber, on either node. They allow as
-# many keys as a group retains by default, and the bytes of ten 4K images. Subscribers share payloads without copying.
+# These limit the number and total size of the messages buffered for one ``newest=True`` subscriber. The number equals
+# the default limit on a group's retained keys. The size is enough for ten 4K images.
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 # Subscriptions are limited, so that peers cannot exhaust this node's memory.
@@ -42,9 +42,10 @@ def subject_of(message: LatestMessage) -> Subject:
 
 
 def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage], list[tuple[int, int, int]]]:
-    """Split a frame into the latest messages of each publishing agent and key, and the messages they supersede.
+    """Split a frame's messages into two lists: (latest, superseded).
 
-    The superseded messages are returned as ranges of (agent id, first message number, count).
+    A message is superseded by a later message with the same publishing agent and key. Each entry of the second list is
+    a range of messages: (agent id, first message number, count).
     """
     messages: list[LatestMessage] = []
     replaced: list[tuple[int, int, int]] = []
@@ -108,7 +109,7 @@ def detail_of(cause: LossCause, whom: str) -> str:
 
 
 class ConflationBuffer:
-    """The latest messages of one priority that have not been sent yet to one ``newest=True`` subscription."""
+    """Holds the latest unsent messages for one ``newest=True`` subscription. Each priority has its own buffer."""
 
     __slots__ = ("asked", "is_sending", "is_wanted", "node_id", "not_from", "priority", "topic", "waiting")
 
@@ -116,7 +117,8 @@ class ConflationBuffer:
         self.node_id = node_id
         self.topic = topic
         self.priority = priority
-        # If the only subscriber is an agent of this node, this is its id, so that its own messages are skipped.
+        # Messages from this agent are skipped. It is set when a local agent is the only subscriber, because an agent
+        # does not receive its own messages.
         self.not_from: int | None = None
         self.waiting = LatestMessages()
         # This is true while the subscriber is ready for the next batch of messages.
@@ -127,10 +129,11 @@ class ConflationBuffer:
         self.is_sending = False
 
     def take_round(self) -> tuple[list[LatestMessage], int]:
-        """Remove and return the next batch to send: a frame's worth of small messages, or one large message.
+        """Remove the next batch from the buffer, and return ``(messages, covered)``.
 
-        If the subscriber has asked for updates of specific subjects (``asked``), the batch is limited to those
-        subjects. The second result then says how many of them were checked, counting from the first. Otherwise it is 0.
+        A batch is one large message, or enough small messages to fill a frame. If ``self.asked`` is not empty, the
+        batch has only messages that the subscriber asked for. The batch answers the first ``covered`` entries of
+        ``self.asked``.
         """
         asked = self.asked
         self.asked = []
@@ -156,11 +159,11 @@ def _size_of(message: LatestMessage) -> int:
 
 
 class ConflatingPublisher:
-    """Serves the conflated subscriptions of all nodes, including this one.
+    """Sends published messages to ``newest=True`` subscribers, both local and remote.
 
-    Delivery is pulled: a published message replaces the previous one of its subject in each matching buffer, and a
-    buffer is sent only when its subscriber asks. So the publisher never waits for a subscriber, and a superseded
-    message uses no bandwidth.
+    Messages wait in a buffer until the subscriber asks for them. A new message replaces any buffered message with the
+    same group, publishing agent and key. So the publisher never waits for a subscriber, and a replaced message uses no
+    bandwidth.
     """
 
     def __init__(
@@ -200,7 +203,7 @@ class ConflatingPublisher:
         return True
 
     def unsubscribe(self, node_id: str, topic: bytes, cause: LossCause | None = None, detail: str = "") -> None:
-        """End a subscription. With a ``cause``, the messages that have waited for it count as lost."""
+        """End a subscription. If ``cause`` is given, record the subscription's unsent messages as lost."""
         for buffer in self.buffers.pop((node_id, topic), ()):
             self._due.pop(buffer, None)
             for message in map(buffer.waiting.take, list(buffer.waiting.by_subject)):
@@ -298,12 +301,12 @@ class ConflatingPublisher:
             self._send_soon(buffer)
 
     def _allow_all(self, node_id: str) -> None:
-        """Resume sending to a node after a session reset, which may have lost its requests for the next batches."""
+        """Resume sending to a node after a session reset. The node's requests for more messages may have been lost."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
-        """Send the buffer in the next loop iteration, so that messages to many groups share one batch."""
+        """Schedule the buffer to be sent in the next loop iteration. The delay lets more messages join the batch."""
         if not buffer.is_sending and (buffer.asked or (buffer.is_wanted and buffer.waiting.by_subject)):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)

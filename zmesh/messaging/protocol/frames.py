@@ -1,13 +1,13 @@
 """The wire format of the data plane (docs/spec/03-data-plane.md).
 
-A *frame* is one ZeroMQ message, and carries numbered *records*. Records that differ only in their payloads share a
-``RecordGroup``, whose columns are lists. That is why a 64-byte message needs only 66 bytes, and about 35 ns to encode
-or decode.
+A *frame* is one ZeroMQ message, and carries numbered *records*. Records that differ only in their payloads form a
+``RecordGroup``, and share one header. As a result, a 64-byte message takes only 66 bytes, and about 35 ns to encode or
+decode.
 
-After the frames of links and topics, this module defines the payloads of the records that nodes exchange for
-themselves: control messages, durable batches, retained pages, and the credit and progress of requests. All structures
-are MessagePack arrays, so field names are not on the wire. Earlier versions ignore additional elements, so a field can
-be added at the end.
+This module also defines the payloads of zmesh's internal records, such as control messages and durable batches.
+
+All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
+new field can be added at the end.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
 # An agent id needs no upper bound here, because MessagePack limits integers to 64 bits.
 _AgentId = Annotated[int, Meta(ge=0)]
-# This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Older nodes, which do not announce
-# ``has_policies``, do not understand such types.
+# This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Only nodes that announce
+# ``has_policies`` understand the offset.
 SEALED: Final = 6
 _MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 _Priority = Annotated[int, Meta(ge=0, le=3)]
@@ -121,7 +121,7 @@ class TopicControlKind(enum.IntEnum):
     GONE = 4
     # The subscriber has left, so the publisher must stop waiting for it.
     UNSUBSCRIBED = 5
-    # The subscriber asks for a ``RetainedPage`` with the latest retained messages. ``position`` is their count.
+    # The subscriber asks for a ``RetainedPage`` with the latest retained messages. ``position`` says how many.
     REPLAY = 6
     # The subscriber asks for the next page of retained messages, starting at ``position``.
     REPLAY_MORE = 7
@@ -161,10 +161,7 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 class TracedRecordGroup(RecordGroup):
-    """A record group that may belong to a trace.
-
-    The additional last element is ignored by nodes that do not support traces.
-    """
+    """A record group with optional trace headers. Older nodes ignore the ``trace`` field."""
 
     trace: TraceHeaders | None = None
 
@@ -181,7 +178,7 @@ class MultiTraceRecordGroup(TracedRecordGroup):
 
 
 class EncodedRecordGroup(MultiTraceRecordGroup):
-    """A record group that says how its payloads are encoded. Earlier versions ignore that."""
+    """A record group that says how its payloads are encoded. Older nodes ignore the ``encoding`` field."""
 
     encoding: Encoding = Encoding.BYTES
 
@@ -196,22 +193,22 @@ def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
 
 
 def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGroup:
-    """Return the same record group with the headers of its trace."""
+    """Return a copy of the record group that carries the given trace headers."""
     traced_group = TracedRecordGroup(*msgspec.structs.astuple(record_group))
     traced_group.trace = headers
     return traced_group
 
 
 def trace_of(record_group: RecordGroup | TopicRecordGroup | DurableRecord) -> TraceHeaders | None:
-    """The headers of the trace to which a record group or a durable message belongs."""
+    """Return the trace headers of a record group or a durable message, or None if there are none."""
     return getattr(record_group, "trace", None)
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
     """One ZeroMQ message from a node to a peer.
 
-    ``first`` is the number of the first record. Without records it is 0, except in a PROBE, where it is the number of
-    the sender's next record.
+    ``first`` is the number of the first record. A PROBE frame without records sets it to the sender's next record
+    number. Other frames without records set it to 0.
     """
 
     version: int
@@ -232,9 +229,11 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 class BundleFrame(Frame):
     """A frame with two optional fields, ``age_ms`` and ``bundle``. Older nodes read it as a plain ``Frame``.
 
-    ``age_ms`` is the time since the frame was encoded, if it was delayed or resent. ``bundle`` lists the payload sizes
-    of the first records, whose payloads are concatenated in the attachment. In a frame without records, an empty
-    ``bundle`` announces that the sender accepts bundles.
+    ``age_ms`` is the time since the frame was encoded. It is set if the frame was delayed or resent.
+
+    A frame can *bundle* the payloads of its first records: they are concatenated, and sent after the encoded frame.
+    ``bundle`` lists their sizes. A node announces that it accepts bundles by sending a frame with no records and an
+    empty ``bundle``.
     """
 
     age_ms: _Number = 0
@@ -248,7 +247,7 @@ class FeatureFrame(BundleFrame):
 
 
 class ReceivedFrame(FeatureFrame):
-    """A received frame, whose record groups may belong to traces."""
+    """The type that incoming frames are decoded to. It includes all optional fields."""
 
     record_groups: list[EncodedRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
@@ -276,8 +275,8 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """
 
     priority: _Priority = 1
-    # A frame may overtake only frames of a lower priority. To enforce that, ``after`` names the frame that must be
-    # delivered first: the previous frame with at least the same priority, identified by its first message number.
+    # This prevents a frame from overtaking an earlier frame of equal or higher priority. It is the first message number
+    # of the latest such frame. The subscriber must deliver that frame before this one.
     after: _Number = 0
 
 
@@ -298,7 +297,7 @@ class TopicFrame(msgspec.Struct, array_like=True, gc=False):
 
 
 class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of a broadcast that the user has set. By default, they are derived from its number and frame."""
+    """The message fields that a user has set explicitly for one broadcast, to override the defaults."""
 
     message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
     timestamp: _Timestamp
@@ -329,7 +328,7 @@ class _Failure(msgspec.Struct, array_like=True):
 
 
 class _DetailedFailure(_Failure):
-    # This is the serialized data of an error that the function declares.
+    # This is the serialized exception. It is sent only for exception types that a function declares with ``raises=``.
     details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]
 
 
@@ -356,14 +355,17 @@ ADDRESS_FIELDS: Final = 3  # An INTERLEAVED message's address is ``to_agent``, `
 
 
 def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
-    """Return a copy of the frame that lists the ``sizes`` of the payloads concatenated in its attachment."""
+    """Return a copy of the frame with ``bundle`` set to ``sizes``, the sizes of the attached payloads."""
     bundled = BundleFrame(*msgspec.structs.astuple(frame))
     bundled.bundle = sizes
     return bundled
 
 
 def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
-    """Return a copy of a frame without records, which also announces the optional formats that this node accepts."""
+    """Return a copy of ``frame`` that announces which optional wire formats this node accepts.
+
+    ``frame`` must have no records.
+    """
     announcing = FeatureFrame(*msgspec.structs.astuple(frame))
     announcing.bundle = [] if takes_bundles else None
     announcing.takes_interleaved = True
@@ -428,7 +430,7 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
 
 
 def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
-    """Explain why a frame could not be decoded. A version mismatch is reported first, because layouts may differ."""
+    """Return the error for a frame that could not be decoded. If the wire version differs, the error says so."""
     try:
         _check_version(_version_decoder.decode(data).version)
     except ProtocolViolation as violation:
@@ -510,7 +512,7 @@ def _check_part(record_group: RecordGroup, record_groups: int) -> None:
 
 
 def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
-    """Decode a frame of the publish socket, without the topic before it. Raises ``ProtocolViolation``."""
+    """Decode a frame from the PUB socket. The caller must strip the topic prefix. Raises ``ProtocolViolation``."""
     try:
         frame: ReceivedTopicFrame = _topic_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -532,7 +534,7 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
 
 
 def options_of(frame: TopicFrame) -> BroadcastOptions | None:
-    """The options of a frame's message, if its user has set any."""
+    """Return the frame's broadcast options, or None if it has none."""
     return frame.options if isinstance(frame, TopicFrameWithOptions) else None
 
 
@@ -543,7 +545,7 @@ def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> by
 
 
 def failure_details(payload: bytes) -> bytes:
-    """The details in the payload of a FAILURE record; empty if it has none."""
+    """Return the ``details`` field of a FAILURE payload, or empty bytes if there is none."""
     try:
         return _details_decoder.decode(payload).details
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -551,7 +553,7 @@ def failure_details(payload: bytes) -> bytes:
 
 
 def encodable(text: str) -> str:
-    """Replace each half of a surrogate pair, which UTF-8 cannot encode, by a question mark."""
+    """Replace surrogate characters with question marks, because UTF-8 cannot encode surrogates."""
     return text.encode("utf-8", "replace").decode()
 
 
@@ -564,15 +566,15 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
     return failure.error_type, failure.error_text
 
 
-# The payloads of CONTROL records: control messages between nodes (docs/spec/03, section 11). They arrive in order, and
-# none is lost while the session lasts, so no node repeats a request.
+# The following control messages are the payloads of CONTROL records (docs/spec/03, section 11). Within a session, they
+# arrive reliably and in order, so requests need no retries.
 
 MAX_DETAIL_CHARS = 500
 
 _ShortText = Annotated[str, Meta(max_length=40)]
 _NodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
-# Ids that nodes derive from names, sessions and numbers may be longer than those that users choose.
+# The length limit is doubled, because generated message ids can be longer than the ids that users may choose.
 _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
 MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
 
@@ -581,17 +583,20 @@ class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
     number: _Number
-    # The question covers this many records, starting at ``number``. Earlier versions ignore the count.
+    # The request covers this many records, starting at ``number``. Older nodes ignore this field.
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
 class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """Answers ``AskOutcome`` with "handled", "forgotten" (the outcome is no longer known), or the cause of a loss."""
+    """Answers ``AskOutcome``.
+
+    ``outcome`` is "handled", or the reason why the record was lost. It is "forgotten" if the node no longer knows.
+    """
 
     number: _Number
     outcome: _ShortText
     detail: _Detail
-    # The outcome applies to this many records. The count is set only if the question had a count.
+    # The outcome applies to this many records. This field is set only if ``AskOutcome.count`` was set.
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0
 
 
@@ -605,9 +610,10 @@ class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """The mailbox of ``agent`` is full: send ``allowance`` more messages with up to this ``priority``, then wait.
+    """Tells a sender that the mailbox of ``agent`` is full.
 
-    If ``allowance`` is None, the mailbox is no longer full.
+    The sender may send ``allowance`` more messages, and must then wait. Priorities above ``priority`` are exempt. An
+    ``allowance`` of None lifts the limit.
     """
 
     agent: _AgentId
@@ -683,8 +689,8 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
     would_allow: _OwnRefusals = []
 
 
-# A checkpoint is the end of an audit log, countersigned by another node. Its size is about 700 bytes, at most 4,096.
-# The following control messages are sent only to nodes that announce ``has_policies``.
+# The next three messages exchange audit log checkpoints. They are sent only to nodes that announce ``has_policies``. A
+# *checkpoint* is another node's signature on the latest entry of an audit log, and takes about 700 bytes.
 
 MAX_CHECKPOINTS: Final = 12
 _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -692,7 +698,7 @@ _LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Asks the receiver to sign that the sender's audit log ends with this entry. See ``CheckpointReport``."""
+    """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
 
     ticket: _Number
     log: _LogId
@@ -701,25 +707,26 @@ class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False
 
 
 class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Asks for the checkpoints that the receiver has signed for ``node_id``. See ``CheckpointReport``."""
+    """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
 
     ticket: _Number
     node_id: _NodeName
-    # This is an optional signed reset of the audit log (``zmesh/security/auditing/reset.py``), which the receiver
-    # applies before it answers. Earlier versions ignore it.
+    # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
+    # reset before it answers. Older nodes ignore this field. See ``zmesh/security/auditing/reset.py``.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
 class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
     """Answers ``AskCountersignature`` or ``AskCheckpoints`` with signed checkpoints of an audit log.
 
-    ``proofs`` is empty if the answering node keeps no audit log, or declines to sign again so soon. The format is in
-    ``zmesh/security/auditing/verify.py``.
+    ``proofs`` holds the checkpoints, in the format of ``zmesh/security/auditing/verify.py``. The list is empty if the
+    answering node keeps no audit log, or if it is asked to sign too often.
     """
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    # This says why the audit log's reset was rejected. It is "" if it was accepted, and None if there was no reset.
+    # If the request included an audit log reset, this is the reason for rejecting the reset, or "" on success. For
+    # other requests, this is None.
     refusal: _Detail | None = None
 
 
@@ -733,17 +740,20 @@ class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11
 
 
 class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """Answers ``AskActivity``. The keys are field names of ``Statistics``, and a receiver ignores unknown keys."""
+    """Answers ``AskActivity``.
+
+    ``numbers`` and ``durations`` are keyed by field names of ``Statistics``. The receiver ignores unknown keys.
+    """
 
     ticket: _Number
     numbers: Annotated[dict[_ShortText, _Number], Meta(max_length=256)]
-    # Each histogram consists of its total in microseconds, and its bucket counts.
+    # Each value is a histogram: (sum of all durations in microseconds, bucket counts).
     durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
     # This counts the records sent to each peer since its session began.
     sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]
     # For each agent: the messages received, and how many of them are waiting or being handled.
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
-    # Each problem has a kind, a start time, a source and a reason. Earlier versions send no problems, which gives None.
+    # Each problem is (kind, start time, source, reason). This field is None in reports from older nodes.
     problems: Annotated[list[tuple[_ShortText, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = (
         None
     )
@@ -756,7 +766,10 @@ MAX_REPORTED_MEMBERS: Final = 1024
 
 
 class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Reports that an agent has joined or left a group or a pattern, either directly or in a queue group."""
+    """Reports that an agent has joined or left a group.
+
+    ``group`` is a name or a wildcard pattern. ``queue`` names the agent's queue group, if any.
+    """
 
     group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
     agent_id: _AgentId
@@ -820,14 +833,14 @@ class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
 
 
 class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
-    """Answers ``AskLosses`` with the newest losses that fit in one record. Only administrators get any."""
+    """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
 
     ticket: _Number
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Searches a node's audit log, like ``AuditQuery``. It is sent only to nodes that announce ``supports_audit``."""
+    """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
 
     ticket: _Number
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
@@ -837,12 +850,13 @@ class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
 
 
 class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
-    """One part of the answer to ``AskAudit``: JSON entries, newest first. Only administrators get any."""
+    """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
 
     ticket: _Number
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
-    error: _Detail = ""  # The last part may explain why entries are missing.
+    # If entries are missing, the report with ``is_last`` gives the reason here.
+    error: _Detail = ""
 
 
 # The following control messages are sent only to nodes that announce ``supports_rulings``.
@@ -883,13 +897,13 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Tells another certificate issuer that the sender's inventory has changed, so that it sends ``AskInventory``."""
+    """Tells another issuer that the sender's certificate list changed. The receiver then sends ``AskInventory``."""
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
-    """Asks ``agent`` for ``slots`` more concurrency slots for ``from_agent``, and gives back ``unused`` slots.
+    """Requests concurrency slots from ``agent``, on behalf of ``from_agent`` (docs/spec/14).
 
-    The protocol is described in docs/spec/14.
+    ``slots`` is the number of additional slots wanted. ``unused`` is the number of slots given back.
     """
 
     agent: _AgentId
@@ -958,7 +972,7 @@ class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
     ticket: _Number
-    # The epoch identifies the node's process. If it changes, the node has restarted and numbers its revisions anew.
+    # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
     epoch: _Number
     now_ms: _Timestamp
     records: list[MinuteRecord]
@@ -986,7 +1000,7 @@ class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
     bytes_per_s: _Measurement
     idle_s: _Measurement
     slow_nodes: list[_NodeName]
-    # If true, clients attached to the node have published too. Their shared agent is not listed in ``agents``.
+    # If true, the node's clients have published to this group. ``agents`` does not include clients.
     has_clients: bool
 
 
@@ -1064,9 +1078,9 @@ def decode_control(data: bytes) -> ControlMessage:
     return control
 
 
-# The payloads of DURABLE_BATCH and DURABLE_ACK records: durable messages between nodes (docs/spec/07-durable.md).
-# A *sequence* is the messages of one sender's journal to one agent with one priority. A *producer id* identifies the
-# process that has numbered a message.
+# The following types are the payloads of DURABLE_BATCH and DURABLE_ACK records (docs/spec/07-durable.md).
+# Durable messages form a *sequence* if they have the same sending journal, destination agent and priority. The sending
+# process numbers the messages of each sequence. A *producer id* identifies that process.
 
 JOURNAL_ID_BYTES: Final = 16
 # This is the limit for the messages in a batch, and for each list in an acknowledgement.
@@ -1093,10 +1107,10 @@ class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ttl_ms: _Ttl
     message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
     payload: bytes
-    # Earlier versions ignore the following fields, here and in ``DurableBatchAck``.
-    # This is the group to which the message was published, if any.
+    # This is the group to which the message was published, if any. Older nodes ignore this field and the next.
     group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
-    is_reassignable: bool = False  # The sender keeps the message until it is handled, and may reassign it.
+    # If true, the sender keeps the message until it is handled, and may reassign it to another agent.
+    is_reassignable: bool = False
 
 
 class TracedDurableRecord(DurableRecord, frozen=True):
@@ -1105,22 +1119,23 @@ class TracedDurableRecord(DurableRecord, frozen=True):
     trace: TraceHeaders | None = None
 
 
-MAX_TARGET_CHARS: Final = 4096  # A target is the string that names a capability or a queue group.
+# This limits the length of ``DurableBatchOptions.target``.
+MAX_TARGET_CHARS: Final = 4096
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Options for a range of a batch's messages. The range starts at index ``at``, and ends where the next starts."""
+    """Options for part of a batch. They apply from message index ``at`` until the next entry of ``options``."""
 
     at: _Number
-    # This identifies the process that numbered the messages, or 0 if unknown.
+    # This identifies the process that numbered the messages. It is 0 if the process is unknown.
     producer_id: _Number
-    # This is the lowest message number of the sequence that the sender may still have.
+    # The sender no longer stores any message below this sequence number.
     oldest: _Number
     # For messages that may be reassigned, this is the capability or queue group to which they were sent.
     target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
     # Each message has already had this many delivery attempts at other agents.
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-    # If true, a node was lost while it had these messages, so they may crash their handler's process.
+    # If true, the previous receiver of these messages was lost. One of the messages may have crashed that receiver.
     is_poison_candidate: bool = False
     # If the sender has taken these messages over from another node, this is that node's name.
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
@@ -1150,16 +1165,17 @@ class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Messages from one sender's journal, in the order of their sequences: either ``messages`` or ``spans``."""
+    """An ordered batch of durable messages from one sender's journal. It uses either ``messages`` or ``spans``."""
 
     journal_id: _JournalId
     messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This identifies the sender's process. Earlier versions omit and ignore this field and ``options``.
+    # This identifies the sender's process. Older nodes support neither this field nor ``options``.
     producer_id: _Number = 0
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
     spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # If true, probably nobody waits for the outcomes, so the receiver may report them with a later acknowledgement.
+    # If true, the receiver may delay reporting that it has handled these messages. The sender sets this flag when it
+    # expects that no caller is waiting for the report.
     may_defer_outcomes: bool = False
 
 
@@ -1168,7 +1184,7 @@ class _ReceivedDurableBatch(DurableBatch, frozen=True):
 
 
 class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of a sequence: the receiver has stored its messages up to the number ``last``."""
+    """A position in the sequence of durable messages to one agent at one priority. ``last`` is a message number."""
 
     to_agent: _AgentId
     priority: _Priority
@@ -1176,7 +1192,7 @@ class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The outcome of ``count`` messages from ``number`` on: "handled", "handler_error" or "expired"."""
+    """The outcome of ``count`` messages, starting at ``number``: "handled", "handler_error" or "expired"."""
 
     to_agent: _AgentId
     priority: _Priority
@@ -1197,31 +1213,32 @@ class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     producer_id: _Number
     first: _Number
     last: _Number
-    # This field is used only in ``DurableBatchAck.attempts``.
+    # This counts the delivery attempts of each message. It is set only in ``DurableBatchAck.attempts``.
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
 
 
 class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The messages of a sequence, up to ``last``, that the receiver must still handle, as inclusive ranges.
+    """Tells a receiver which durable messages it must still handle.
 
-    The sender has reassigned the remaining messages to other agents.
+    ``left`` lists those messages as inclusive ranges of numbers. The sender has reassigned all other messages up to
+    number ``last`` to other agents.
     """
 
     to_agent: _AgentId
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This lists the messages that the sender remembers, as (producer id, last message number) for each of its
-    # processes. A sender forgets messages if its disk is rolled back. Forgotten messages were not reassigned, so the
-    # receiver must keep them even though they are not in ``left``.
+    # This lists the messages that the sender remembers, as one (producer id, last number) pair per sending process. A
+    # sender forgets messages if its disk is rolled back. The receiver must keep forgotten messages: they are missing
+    # from ``left``, but were never reassigned.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
 class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Acknowledges the batches of one journal. Both sides also use it to negotiate about reassignable messages.
+    """Acknowledges durable messages from one sender's journal.
 
-    It reports up to which number each sequence is stored (``acked``), where messages are missing, and which were
-    handled.
+    ``acked`` reports the stored messages, ``gaps`` the missing messages, and ``handled`` the handlers' outcomes. The
+    sender and the receiver also exchange this structure to agree on reassigning messages to other agents.
     """
 
     journal_id: _JournalId
@@ -1230,12 +1247,13 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver has finished with all messages of these sequences up to ``last``.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # Asks for the state of these sequences. A sender answers with ``assignments``, and a receiver with ``ended``.
+    # Either side can ask for the state of these sequences. The sender of the messages answers with ``assignments``. The
+    # receiver answers with ``ended``.
     asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The sender states which messages the receiver must still handle.
     assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver already has the messages up to ``last``, which an earlier process of the sender has numbered. Unlike
-    # in ``acked``, ``last`` need not be the highest number that the receiver has stored.
+    # The receiver already has the messages up to ``last``, from before the sender restarted. The receiver may have
+    # later messages too.
     duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver has different messages under these numbers, so the sender must renumber its messages.
     conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
@@ -1281,7 +1299,10 @@ def _checked_length(span: DurableSpan) -> int:
 
 
 def _is_countable(message_id: str, count: int) -> bool:
-    """Whether an id ends with a colon and a hexadecimal number, and ``count`` consecutive ids fit the size limit."""
+    """Return whether ``count`` consecutive ids can be generated by incrementing ``message_id``.
+
+    The id must end with a colon and a hexadecimal number. The last generated id must fit the length limit.
+    """
     prefix, _, digits = message_id.rpartition(":")
     try:
         first = int(digits, 16)
@@ -1301,7 +1322,7 @@ def decode_durable_ack(data: bytes) -> DurableBatchAck:
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
 # retransmitted topic frames (docs/spec/05-broadcast.md).
 
-# An encoded ``RetainedPage`` starts with this byte, which distinguishes it from a group's topic frame (``g``).
+# An encoded ``RetainedPage`` starts with this byte. A group's topic frame starts with ``b"g"`` instead.
 RETAINED: Final = b"r"
 
 
@@ -1340,7 +1361,7 @@ def encode_retained(topic: bytes, page: RetainedPage) -> bytes:
 
 
 def decode_retained(data: bytes | memoryview) -> RetainedPage:
-    """Decode a page, without the group's name before it. Raises ``ProtocolViolation``."""
+    """Decode a page of retained messages. The caller must strip the group prefix. Raises ``ProtocolViolation``."""
     try:
         page = _retained_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -1392,7 +1413,7 @@ def encode_progress(fraction: float | None, text: str) -> bytes:
 
 
 def checked_progress(fraction: float | None, text: str) -> bytes:
-    """Like ``encode_progress``, for a user's arguments. Raises ``UsageError``."""
+    """Validate the arguments, and encode them as a PROGRESS payload. Raises ``UsageError`` if they are invalid."""
     if fraction is not None and (not is_number(fraction) or not 0 <= fraction <= 1):
         raise UsageError(f"fraction={fraction!r} must be a number from 0 to 1, or None")
     if type(text) is not str:
