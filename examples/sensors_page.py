@@ -36,7 +36,10 @@ async def page() -> HTMLResponse:
 
 
 async def lines() -> AsyncIterator[bytes]:
-    """Yield the readings as server-sent events. With ``newest``, a slow browser skips some, and delays no sensor."""
+    """Yield the readings as server-sent events.
+
+    With ``newest=True``, a slow browser skips readings instead of slowing the sensors down.
+    """
     async with readings.subscribe(newest=True, last_values=True) as events:
         async for event in events:
             yield b"data: %b\n\n" % msgspec.json.encode(event)

@@ -42,7 +42,7 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 
-# The name of the server's socket. A client names each of its sockets after the server's endpoint.
+# This is the name of the socket on which a server talks to its clients.
 CLIENTS: Final = "clients"
 
 
@@ -197,9 +197,10 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
     """``FreelanceServer`` for asyncio. It answers pings as long as the event loop runs."""
 
     async def serve(self, handle: Callable[[Body], Body], *, at_once: int = 100, raise_errors: bool = False) -> None:
-        """Reply to each request with ``handle(request)``, up to ``at_once`` concurrently, until cancelled.
+        """Reply to each request with ``handle(request)``, until cancelled.
 
-        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        Up to ``at_once`` handlers run concurrently. If a handler raises an exception, it is logged, and the client gets
+        ``HandlerFailed``. With ``raise_errors=True``, this method raises the exception instead.
         """
         check_counts(at_once=at_once)
         handler = RequestHandler(handle, self._codec, raise_errors)
@@ -411,7 +412,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     """Answers pings, and delivers requests to the handler.
 
-    While ``waiting`` requests are unanswered, further requests are dropped. Their clients retry on another server.
+    ``waiting`` is the maximum number of unanswered requests. The server drops any further request, and the client
+    retries on another server.
     """
 
     def __init__(self, waiting: int) -> None:

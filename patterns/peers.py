@@ -1,7 +1,8 @@
-"""Peers of a plain socket: wait until they are connected, or until they have subscribed (docs/patterns/peers.md).
+"""Helpers that wait for the peers of a ZeroMQ socket to connect or subscribe (docs/patterns/peers.md).
 
-ZeroMQ connects in the background, and a publisher drops messages that have no subscriber yet. These classes replace the
-usual sleep at startup. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Node Coordination".)
+ZeroMQ connects in the background, and a publisher drops messages that have no subscriber yet. Programs often work
+around this by sleeping at startup. Use these classes instead. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Node
+Coordination".)
 """
 
 from __future__ import annotations
@@ -63,9 +64,9 @@ class _Watch(ABC):
                 self._read_one()
 
     def _reached(self, counted: Callable[[], int]) -> int:
-        """Process all pending events, and return the peak number of peers: either now, or just after a peer arrived.
+        """Process all pending events, and return the peak number of peers.
 
-        A peer may connect and leave between two calls, and ``wait`` must not miss that peer.
+        Using the peak lets ``wait`` notice a peer that connected and left again between two calls.
         """
         peak = 0
         with contextlib.suppress(zmq.Again):
@@ -173,7 +174,7 @@ class ConnectedPeers(_ConnectedPeers):
     def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until ``count`` peers are connected. Raises ``RequestTimeout`` after ``timeout_s``.
 
-        The wait also ends if that number was reached since the last call, even if peers have disconnected again.
+        If the number of peers rose to ``count`` since the previous call, this returns even if some have left again.
         """
         self._wait(self._counted, count, timeout_s, "peers are connected")
 
@@ -186,12 +187,12 @@ class ConnectedPeers(_ConnectedPeers):
 
 @exported_from("zmesh.patterns")
 class AsyncConnectedPeers(_ConnectedPeers):
-    """``ConnectedPeers`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
+    """The asyncio version of ``ConnectedPeers``. It accepts both ``zmq.asyncio`` sockets and blocking sockets."""
 
     async def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until ``count`` peers are connected. Raises ``RequestTimeout`` after ``timeout_s``.
 
-        The wait also ends if that number was reached since the last call, even if peers have disconnected again.
+        If the number of peers rose to ``count`` since the previous call, this returns even if some have left again.
         """
         await self._wait_async(self._counted, count, timeout_s, "peers are connected")
 
@@ -250,7 +251,7 @@ class Subscriptions(_Subscriptions):
 
 @exported_from("zmesh.patterns")
 class AsyncSubscriptions(_Subscriptions):
-    """``Subscriptions`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
+    """The asyncio version of ``Subscriptions``. It accepts both ``zmq.asyncio`` sockets and blocking sockets."""
 
     async def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until ``count`` subscriptions match ``topic``. Raises ``RequestTimeout`` after ``timeout_s``."""

@@ -1,8 +1,8 @@
 """Compares the request latency and request rate of zmesh and bare pyzmq. Run: ``python perf/latency.py``.
 
 Two processes on one machine exchange 64-byte payloads. zmesh over a Unix socket is compared with DEALER/ROUTER over
-``ipc://``, and its encrypted transports with DEALER/ROUTER with CURVE. pyzmq runs with blocking calls, and on the same
-event loop as zmesh, through ``add_reader``.
+``ipc://``, and encrypted zmesh is compared with DEALER/ROUTER over CURVE. pyzmq is measured in two ways: with blocking
+calls, and with ``add_reader`` on the same event loop as zmesh.
 
 ``request-reply/1`` sends one request at a time. ``request-reply/1000`` has 1,000 tasks that each await their own
 request. The pyzmq variant ``futures`` does the same work. The variants ``window`` and ``blocking`` only count replies.

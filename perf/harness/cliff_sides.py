@@ -56,7 +56,7 @@ SETUPS = {
 
 
 class Counting:
-    """Handlers of every kind, which share one count of handled messages."""
+    """The receiver's message handlers. They all increment ``handled``."""
 
     def __init__(self) -> None:
         self.handled = 0
@@ -151,7 +151,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @dataclass
 class Sender:
-    """The node, the agent and the keyed-agent client with which the workloads send."""
+    """The objects that a workload uses to send messages."""
 
     network: zmesh.AgentNetwork
     agent: zmesh.Agent
@@ -291,16 +291,15 @@ async def _request_by_key(sender: Sender, count: int) -> None:
 
 @dataclass(frozen=True)
 class Use:
-    """One row of a table: a workload, and the conditions under which it runs."""
+    """A workload and the conditions under which it runs. Each ``Use`` produces one row in a table of results."""
 
     name: str
     work: Work
-    # The goal is that this row costs at most this many times as much CPU time as the first row of its table.
+    # This is the performance goal: the maximum ratio of this row's CPU time to that of the table's first row.
     at_most: float | None = None
     setup: str = DEFAULT
     tasks: int = 1  # concurrent tasks that share the work
-    # If set, the work runs inside a request handler. Its requests then inherit the handler's deadline, which comes
-    # before their own timeout.
+    # If true, the workload runs inside a request handler, so every request that it sends inherits a deadline.
     is_in_handler: bool = False
     is_local: bool = False  # The messages stay within the sender's node.
     # This is the number of messages in the first burst. Later bursts are sized from the measured cost per message.
@@ -409,7 +408,7 @@ TABLES = {
 
 
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run each burst that the script requests, and report the CPU time per message of both processes."""
+    """Send bursts of messages as ``cliffs.py`` requests. Report the sender's and receiver's CPU time per message."""
     sender = Sender(network, await network.register_agent(SENDER))
     await _prepare(sender, job.pattern)
     sent = 0

@@ -45,8 +45,8 @@ from harness.servers import SERVERS, ServerMissing, fetched, from_debian, from_p
 
 # -- packages, servers and a certificate for the other systems ---------------------------------------------------------
 
-# For each library, this gives a file that exists once it is installed, and the PyPI packages to download. Dependencies
-# must be listed too, because they are not downloaded automatically.
+# This maps each library to a pair: a file that shows that the library is installed, and the PyPI packages to download.
+# List dependencies too, because they are not downloaded automatically.
 PACKAGES = {
     "eclipse-zenoh": ("zenoh/__init__.py", ("eclipse-zenoh",)),
     "grpcio": ("grpc/__init__.py", ("grpcio", "typing-extensions")),
@@ -100,7 +100,7 @@ def _server_version(package: str) -> list[str]:
 
 @contextmanager
 def made_identity() -> Iterator[str]:
-    """Yield the path of a temporary file with a self-signed certificate for localhost and its key."""
+    """Write a self-signed localhost certificate and its private key to one temporary file, and yield the path."""
     openssl = shutil.which("openssl") or str(fetched("openssl", "usr/bin/openssl", from_debian("openssl")))
     with TemporaryDirectory(prefix="zmesh-perf-") as home:
         config, key, certificate, both = (Path(home) / name for name in ("config", "key", "certificate", "both"))
@@ -225,8 +225,8 @@ PYZMQ = {
 }
 COUNTED = ("echo_add_reader", "request_window")
 MIN_COUNT = 20
-# Over a Unix socket, the systems in ``SHARE_MEMORY`` pass large messages through shared memory. Their other transports
-# are slower, so those send ``SLOWER`` times fewer large messages, which keeps the runs similar in length.
+# The libraries in ``SHARE_MEMORY`` send large messages much faster over a Unix socket, where they use shared memory. On
+# their other transports, the number of large messages is divided by ``SLOWER``, so that all runs take similar time.
 SHARE_MEMORY, LARGE_BYTES, SLOWER = (OURS, "zenoh"), 65_536, 4
 
 
@@ -249,7 +249,7 @@ def contenders(case: Case, packages: list[str], scale: float, loop: str, identit
 
 
 def _job(case: Case, key: str, count: int, loop: str) -> Job:
-    """Return the parameters that both processes share."""
+    """Return the benchmark parameters that the sender and the receiver share."""
     pattern = "push-pull" if key.startswith("pyzmq") else key
     job = Job("", count, case.size, case.warmup, loop=loop, pattern=pattern)
     if case.kind == "requests":
@@ -315,7 +315,7 @@ def measure(options: argparse.Namespace, records: Records) -> None:
 
 
 def run(argv: list[str], description: str) -> int:
-    """Measure, and then write the page and the chart if they were requested."""
+    """Run the benchmarks. With ``--write`` and ``--draw``, also output the results as tables and as a chart."""
     options = parse(argv, description)
     for suffix in options.case:
         if not any(case.name.endswith(suffix) for case in CASES):

@@ -1,7 +1,7 @@
-"""The cases of ``perf/jobs.py`` that grow the number of workers, the queue and the stored data.
+"""The benchmarks of ``perf/jobs.py`` for many workers, long queues and large amounts of data.
 
-Processes talk over TCP, and their traffic is read from the counter of the loopback interface. Nothing else may use that
-interface meanwhile. The processes' idle CPU time and idle traffic are subtracted from the costs per job.
+The processes communicate over TCP, and their traffic is measured on the loopback interface. Do not run other programs
+that use this interface at the same time. The costs per job exclude the CPU time and traffic of idle processes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ STORED_JOB_BYTES = 400_000
 EMITTING_JOBS = 100
 TOKENS_PER_JOB = 500
 IDLE_SAMPLE_S = 1.5
-# This pause after the last job has returned gives its result time to be stored.
+# After the last job returns, the benchmark waits this long for the result to be stored.
 SETTLE_S = 0.5
 POLL_S = 0.05
 
@@ -223,9 +223,10 @@ def measure_queue_memory(loop: str, scale: float) -> Measured:
 
 
 def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
-    """Kill the dispatcher, and return the longest pause between the next job completions.
+    """Kill the dispatcher, and return how long job processing is interrupted.
 
-    The outage is not always the first pause, because a job that was dispatched before the kill can still finish.
+    The result is the longest gap between two job completions. The first gap could be misleading, because a job that was
+    already dispatched can still finish.
     """
     with _measurement() as stack:
         dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))
@@ -246,7 +247,7 @@ def measure_stored(loop: str, scale: float) -> Measured:
 
 
 def measure_output(loop: str, scale: float) -> Measured:
-    """Return the delay from ``context.emit`` on a worker to a reader on another node, with three voters."""
+    """Measure how long a job's output (``context.emit``) takes to reach a reader on another node."""
     jobs = max(2, int(EMITTING_JOBS * min(1.0, scale)))
     with _measurement() as stack:
         nodes = Nodes(stack, loop, 3, 2, CURVE)

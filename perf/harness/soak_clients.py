@@ -67,7 +67,7 @@ class CallLog:
         self._write("ended", number, now(), result)
 
     def seen(self, number: int, at: float) -> None:
-        """Log that the call's lock was still held at the given time."""
+        """Log that the lock acquired by call ``number`` was still held at time ``at``."""
         self._write("seen", number, at)
 
     def _write(self, *line: Any) -> None:
@@ -164,7 +164,8 @@ def steps(path: Path) -> Iterator[Step]:
 
 CLIENTS: Final = 8
 ROUND_S: Final = 5
-KEYS: Final = 4  # keys per kind and round
+# Each round uses this many keys for each of three tests: strong values, transactions and quorum operations.
+KEYS: Final = 4
 # A client pauses after a failure, to limit the number of calls with an unknown outcome.
 PAUSE_S: Final = 0.5
 THINKING_S: Final = (0.0, 0.02)  # range of the pause between two calls
@@ -175,7 +176,8 @@ TIMEOUT_S: Final = 5.0
 FINAL_TIMEOUT_S: Final = 60.0  # timeout of the final reads
 POLL_S: Final = 0.5
 VOTERS: Final = 3
-GUARDED, LEADER = "guarded", "leader"  # file names in the home directory
+# These files in ``job.home`` hold the ``FencedCounter`` and the name of the Raft leader.
+GUARDED, LEADER = "guarded", "leader"
 QUORUM: Final = zmesh.ConsistencyLevel.QUORUM
 
 
@@ -249,7 +251,7 @@ class _Client:
         self._seen = {key.key: value.encode()} if is_set else {}
 
     async def _transact(self) -> None:
-        """Read two lists, and append to both."""
+        """In one transaction, append an element to the lists that are stored under two random keys."""
         this_round, element = int(time.monotonic()) // ROUND_S, self._value()
         keys = [f"t{this_round}.{number}" for number in self._rng.sample(range(KEYS), 2)]
 
@@ -316,7 +318,7 @@ def _text(value: bytes | None) -> str | None:
 
 
 def serve(channel: Channel, job: Job) -> None:
-    """Run a node and its share of the clients. ``job.count`` is the number of times that it has been restarted."""
+    """Run one node and its clients. ``job.count`` says how many times the node has been restarted."""
     run_on_loop(job.loop, _serve(channel, job))
 
 

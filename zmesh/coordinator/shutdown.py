@@ -1,8 +1,8 @@
 """The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
 
-The grace period comes before the node leaves, and differs from draining in two ways. First, draining cancels a job's
-running steps after a few seconds, whereas here they may use the whole period. Second, the node waits only for running
-work, and not for the store.
+The grace period differs from draining (``drain.py``) in two ways. A job's running steps may use the whole grace period,
+whereas draining cancels them after a few seconds. Draining also waits for the state store, and the grace period does
+not.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ class GracePeriod:
         self._has_begun = False
 
     async def wait(self, coordination: Coordination, grace_s: float) -> None:
-        """Return when the work has finished, or after ``grace_s``. A node has only one grace period."""
+        """Wait up to ``grace_s`` for the running calls and jobs to finish. Calling this again does nothing."""
         from zmesh.coordinator.coordination import begin_shutdown
 
         if self._has_begun:
             return
         self._has_begun = True
         begin_shutdown(coordination, grace_s)
-        # Work that is still running may need to call functions on this node.
+        # Running work may need a function that only this node serves, so keep this node available for its own calls.
         self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
         self._drainer.set(True)
         with suppress(TimeoutError):
@@ -72,7 +72,7 @@ class GracePeriod:
             )
 
     async def end(self, coordination: Coordination, timeout_s: float) -> None:
-        """Hand over unfinished jobs, which would otherwise fail when shutdown code closes their resources."""
+        """Hand unfinished jobs over to other workers, before shutdown code closes resources that the jobs need."""
         from zmesh.coordinator.coordination import end_shutdown
 
         await end_shutdown(coordination, timeout_s)

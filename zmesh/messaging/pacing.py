@@ -22,17 +22,20 @@ MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst 
 # A sender that blocks the event loop may save up more tokens. Its messages need immediate flushes, because a blocked
 # loop cannot send a batch.
 MAX_BLOCKED_TOKENS: Final = 256
-BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
-BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
+# This is the length of a batching period. If the sender is still fast afterwards, another period starts.
+BATCHING_S: Final = 0.01
+# A sender counts as blocking if it spends this long between two sends without yielding to the event loop.
+BLOCKING_S: Final = 0.001
 YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
-# A sender that is in a tight loop or in a handler yields to the event loop only after this long. Yielding suspends a
-# handler, which lets the agent's next message start before the current one is finished.
+# This replaces ``YIELD_AFTER_S`` for a sender in a tight loop or in a handler. A handler should rarely yield, because
+# yielding lets its agent start the next message before the current one is finished.
 LATE_YIELD_AFTER_S: Final = 1.0
-# Large messages make no progress while a sender blocks the event loop. Each send by such a sender therefore lets the
-# loop transmit them, for up to this fraction of the time since the previous send.
+# Large messages are transmitted only while the event loop runs, so a blocking sender waits for them when it yields. The
+# wait is limited to this fraction of the time since the previous send.
 DRAIN_SHARE: Final = 0.1
 MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
-# All sends in this interval share one wait for connections, so that a loop over many new peers stays fast.
+# After ``MAX_WAIT_S`` of waiting for connections, sends skip that wait for this long. Otherwise, a loop that sends to
+# many new peers would wait once per peer.
 CONNECT_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.001
 
@@ -40,10 +43,14 @@ POLL_S: Final = 0.001
 class SendPacer:
     """Sends occasional messages immediately, and batches the messages of a tight loop.
 
-    A batch is flushed in the next tick of the event loop, which never comes if the program blocks between its sends. So
-    pauses between sends fill a token bucket, and each token pays for one immediate flush. When the bucket is empty,
-    messages are batched for ``BATCHING_S``. A timer thread ends the batching, because a blocked loop runs no timers,
-    and reading the clock for every message would be too slow. Senders use the pacer like this::
+    A batch is sent only when the event loop runs, so batching would delay the messages of a program that blocks the
+    loop. The pacer therefore uses a token bucket. Idle time between sends earns tokens, and each token allows one
+    immediate flush. When the bucket is empty, messages are batched for ``BATCHING_S``.
+
+    A timer thread ends the batching period. An asyncio timer would not fire in a blocked loop, and reading the clock
+    for every message would be too slow.
+
+    Senders use the pacer like this::
 
         is_due = get_ident() != pacer.batching_thread and pacer.take_token()
         receipt = ...
@@ -57,9 +64,9 @@ class SendPacer:
         self._links = plane.links
         self._publisher = publisher
         self._thread = LoopThread(runtime.loop)
-        # This is the id of the event loop's thread while batching, and otherwise 0. So one comparison tells a sender
-        # that batching is on and that it is in the right thread. A simulated loop cannot be blocked, so it always
-        # batches.
+        # This is the event loop's thread id during a batching period, and 0 otherwise. A sender can thus check both "am
+        # I in the right thread?" and "is batching on?" with one comparison. In the simulator, batching is always on,
+        # because nothing can block the loop.
         self.batching_thread = self._thread.ident if getattr(runtime.loop, "is_simulated", False) else 0
         self._tokens = 0.0
         self._active_at = -inf  # The last send, flush or batching period ended at this time.
@@ -72,7 +79,7 @@ class SendPacer:
         runtime.on_close.append(self._timer.close)
 
     def take_token(self) -> bool:
-        """Return whether the next message must be flushed. Raises ``UsageError`` in the wrong thread."""
+        """Return whether to flush the next message at once. Raises ``UsageError`` outside the event loop's thread."""
         self._thread.check()
         now = self._clock()
         self._pause_s = now - self._active_at

@@ -1,11 +1,11 @@
 """Broadcasts along spanning trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
-The trees are used in a *wide* mesh, which has too many nodes for each to subscribe to all others. In a small mesh the
-trees are off. This node then only buffers its own latest broadcasts, in case another node already considers the mesh
-wide and has unsubscribed.
+A *wide* mesh has too many nodes for each to subscribe to all others, so it uses the trees. A small mesh uses PUB/SUB.
+Nodes do not all switch at the same moment, so a peer that switches early can miss broadcasts. Each node therefore
+buffers its latest broadcasts even while its trees are off.
 
-Even in a wide mesh, the trees are *dormant* until this node learns of a first broadcast. While dormant, the node
-answers the handshakes (*greetings*) of its neighbours, but opens no connections itself.
+In a wide mesh, a node's trees are *dormant* until the node sends or hears of a broadcast. Until then, the node answers
+handshakes (*greetings*) from its neighbours, but opens no connections itself.
 """
 
 from __future__ import annotations
@@ -52,14 +52,13 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# When neighbours connect, they tell each other which broadcast numbers they have reached. A new node that gets these
-# numbers in a HELLO or ANSWER message skips all earlier broadcasts. For a receiver that must not skip any, this table
-# gives the kind of message to send instead.
+# The handshake messages HELLO and ANSWER make a new node skip all earlier broadcasts. This maps each of the two to an
+# equivalent message that does not cause skipping.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
 # The first connections to neighbours get this timeout, which allows for all nodes of the mesh connecting at once.
 FIRST_TRY_S: Final = 3.0
-# Once any node has broadcast, a new member is contacted by a neighbour within this time. A new member that hears
-# nothing for this long concludes that there has been no broadcast yet.
+# A new member waits this long for a neighbour to contact it. Neighbours connect only after the mesh's first broadcast,
+# so silence means that no node has broadcast yet.
 GREETED_S: Final = 10.0
 
 
@@ -70,12 +69,11 @@ class _Member(Struct):
 
 
 class BroadcastTrees:
-    """This node's part in the trees: its neighbours, its own broadcasts, and those that it forwards.
+    """Sends, receives and forwards broadcasts along the spanning trees.
 
-    This is the I/O driver of ``protocol/plumtree.py``. It feeds received records, membership changes and time into
-    ``Plumtree`` and ``Overlay``, and carries out their effects. Because other nodes forward a broadcast, its origin
-    signs it and each receiver verifies it. A record's credit is returned only once it is handled and forwarded, so
-    backpressure reaches the origin.
+    This class does the I/O for the state machines ``Plumtree`` and ``Overlay``. Broadcasts pass through other nodes, so
+    the publisher signs them and each receiver checks the signature. A node returns flow control credit only after it
+    has handled and forwarded a broadcast, so backpressure reaches the publisher.
     """
 
     def __init__(
@@ -107,11 +105,11 @@ class BroadcastTrees:
         )
         self._is_dormant = True
         self._is_client = False
-        # A new node normally skips the broadcasts from before it joined the trees. These nodes must not, because they
-        # were already members of the mesh when its first broadcast caused the trees to be built.
+        # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
+        # node that joins later skips the broadcasts from before it joined.
         self._first_receivers: dict[str, None] = {}
-        # If no neighbour has mentioned a broadcast by this time, this node assumes that there was none before it
-        # joined. From then on it skips no broadcasts.
+        # This is the deadline for hearing of broadcasts that were sent before this node joined. After the deadline, the
+        # node assumes that there were none, and expects every broadcast from the first one on.
         self._new_until = 0.0
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
@@ -119,8 +117,8 @@ class BroadcastTrees:
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
-        # If a node's broadcast arrives before its certificate, the signature cannot be checked. This maps each such
-        # node to the neighbour that forwarded the broadcast, which is later asked to resend it.
+        # A broadcast cannot be verified until its publisher's certificate arrives. This maps each such publisher to the
+        # neighbour that forwarded the broadcast. ``add_member`` asks that neighbour to send the broadcast again.
         self._unverified: dict[str, str] = {}
         # This is the flow control credit of the frame that is currently being received or published.
         self._credit: SharedCredit | None = None
@@ -138,8 +136,8 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            # This member has joined after the first broadcast, so it must be told which broadcasts to skip. Only an
-            # established node may tell it that, so mark this node as established (``settle``).
+            # The member joined after the mesh's first broadcast, so it should skip the earlier broadcasts. The state
+            # machine cannot tell a neighbour to skip while ``machine.is_new`` is set, so clear that flag.
             self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
@@ -150,7 +148,7 @@ class BroadcastTrees:
             self._add(now, sender, is_greeting=True)
 
     def member_away(self, node_id: str) -> None:
-        """Leave a node that is dead, or has left, out of the trees."""
+        """Remove a node from the trees, because it has died or left the mesh."""
         now = self._runtime.clock()
         self._rings.discard(node_id)
         if self._overlay.down(now, node_id):
@@ -184,7 +182,11 @@ class BroadcastTrees:
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
-        """Connect to neighbours even before the first broadcast, because no node picks a client as its neighbour."""
+        """Mark this node as a client.
+
+        No node picks a client as a neighbour. A client therefore opens its own connections, without waiting for the
+        mesh's first broadcast.
+        """
         self._is_client = True
 
     def _wake(self, now: float) -> None:
@@ -208,7 +210,7 @@ class BroadcastTrees:
         self.is_on = False
 
     def position_of(self, node_id: str, incarnation: int) -> int | None:
-        """Return the number of the next broadcast expected from this run of a node, or None if none has arrived."""
+        """Return the next broadcast number expected from a node's incarnation, or None if no broadcast has arrived."""
         return self.machine.position_of(node_id, incarnation) or None
 
     # -- broadcasts of this node ---------------------------------------------------------------------------------------
@@ -229,17 +231,23 @@ class BroadcastTrees:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of this node's broadcasts that some neighbour has no room for."""
+        """The total size of this node's broadcasts that are still queued for a neighbour."""
         return self._own.waiting_bytes
 
     @property
     def delivered(self) -> int:
-        """All of this node's broadcasts below this number have reached the neighbours to which they were pushed."""
+        """The number of this node's oldest unacknowledged broadcast.
+
+        If the neighbours have acknowledged everything, this is the number of the next broadcast.
+        """
         undelivered = self._own.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
     def held_from(self, position: int) -> list[bytes] | None:
-        """Return this node's buffered broadcast frames from ``position`` on, or None if that one is not buffered."""
+        """Return the frames that this node has broadcast, starting at message number ``position``.
+
+        Returns None if that message is not in the buffer.
+        """
         own = self.machine.own
         if not own.oldest_held <= position < own.expected:
             return None
@@ -288,7 +296,7 @@ class BroadcastTrees:
         self._apply(self.machine.receive(now, sender, message))
 
     def _wake_for(self, now: float, message: TreeMessage) -> None:
-        """Start using the trees if they are still unused, and the message shows that some node has sent a broadcast."""
+        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
         if self._is_dormant and now >= self._new_until:
             self.machine.settle()
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
@@ -305,7 +313,7 @@ class BroadcastTrees:
             return True
         member = self._members.get(frame.origin)
         if member is None:
-            # ``add_member`` requests the frame again once the broadcasting node's certificate is known.
+            # The publisher's certificate has not arrived yet. When it does, ``add_member`` requests the frame again.
             self._unverified[frame.origin] = sender
             return False
         return self.is_genuine(frame, member.certificate, sender)
@@ -330,7 +338,7 @@ class BroadcastTrees:
         return tuple(self._neighbours)
 
     def greet_again(self, node_id: str) -> None:
-        """Repeat the handshake with a neighbour after its session reset, so that it adds this node to its trees."""
+        """Repeat the handshake after a session reset, so that the neighbour adds this node to its trees again."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_over:
             self._add(self._runtime.clock(), node_id, is_greeting=True)
@@ -434,10 +442,10 @@ class BroadcastTrees:
         neighbour.push(self._encoded[1], self._credit, own)
 
     def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
-        """Deliver a frame to the agents here. ``credit`` is held until they have finished with it."""
+        """Deliver a frame to the local agents, and hold ``credit`` until they have handled the frame."""
         data: SignedFrame = frame.data
         if data.topic_frame is None:
-            # This node published the frame, and delivers it to its own agents directly.
+            # Skip this node's own frames. The publishing code delivers them to the local agents.
             return
         credit_window = DeliveredFrame(credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
         topic_frame = data.topic_frame
@@ -471,10 +479,10 @@ class BroadcastTrees:
 
 
 class SharedCredit:
-    """The reference-counted flow control credit of one record, which its sender gets back after the last release.
+    """The flow control credit of one record, with a reference count.
 
-    A node that forwards broadcasts slowly therefore slows down their senders. The count starts at 1, for the code that
-    receives or publishes the record.
+    The sender gets the credit back when the count reaches zero, so slow forwarding slows the sender down. The code that
+    creates this object holds the first reference.
     """
 
     __slots__ = ("_holders", "_release", "_size")
@@ -494,9 +502,9 @@ class SharedCredit:
             self._release(self._size)
 
     def is_held_after_input(self) -> bool:
-        """Drop the reference of the code that received the record, and return whether other references remain.
+        """Drop the initial reference, and return whether other references remain.
 
-        Unlike ``release``, this never returns the credit to the sender. The caller must do so if the result is False.
+        If none remain, the caller must give the credit back to the sender. Unlike ``release``, this method does not.
         """
         self._holders -= 1
         return self._holders > 0
@@ -507,13 +515,13 @@ HELD_WINDOW_DIVISOR: Final = 8
 
 
 class DeliveredFrame:
-    """Holds the credit of a frame until the mailboxes of all agents here have finished with it."""
+    """Withholds a frame's flow control credit from the sender until all local agents have handled the frame."""
 
     __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes")
     serves_other_nodes = True
 
     def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
-        """An agent counts as stalling the sender only if it has at least ``max_bytes`` of unhandled messages."""
+        """``max_bytes`` is the backlog size at which an agent can be considered stuck (see ``is_held_up``)."""
         self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
@@ -553,7 +561,7 @@ class OwnFrame:
         self.first = first
         # This counts the links on which the frame is still queued.
         self._waiting = 0
-        # This maps each link that has sent the frame, and awaits the acknowledgement, to the frame's record number.
+        # These links have sent the frame and await an acknowledgement. Each value is the record number on that link.
         self._sent: dict[Outbox, int] = {}
         # These links are no longer waited for, but a late acknowledgement from one of them still counts.
         self._given_up: dict[Outbox, int] = {}
@@ -564,13 +572,16 @@ class OwnFrame:
         self._waiting += 1
 
     def left(self, sent: tuple[Outbox, int] | None) -> None:
-        """Record that a link has sent the frame, as (link, record number), or has dropped it (None)."""
+        """Record that the frame is no longer queued on one link.
+
+        ``sent`` is a (link, record number) pair if the frame was sent, or None if it was dropped.
+        """
         self._waiting -= 1
         if sent is not None:
             self._sent[sent[0]] = sent[1]
 
     def lost(self, link: Outbox) -> None:
-        """Stop waiting for that neighbour's acknowledgement."""
+        """Stop waiting for an acknowledgement on ``link``."""
         if link in self._sent:
             self._given_up[link] = self._sent.pop(link)
 
@@ -606,7 +617,7 @@ class OwnBroadcasts:
         return self._frames.get(first)
 
     def credit_for(self, size: int) -> SharedCredit:
-        """Count ``size`` bytes as queued. The returned credit subtracts them again once every link has sent them."""
+        """Add ``size`` to ``waiting_bytes``, and return a credit whose last release subtracts ``size`` again."""
         self._held_bytes += size
         return SharedCredit(size, self._release)
 
@@ -714,7 +725,7 @@ class NeighbourLink:
         return self.link.append(self._route, payload)
 
     def clear(self) -> None:
-        """Drop the messages that wait."""
+        """Drop all queued messages."""
         queue = self._queue
         self._queue = deque()
         for waiting in queue:
@@ -731,7 +742,7 @@ class NeighbourLink:
         return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
 
     def lags(self, now: float) -> bool:
-        """Whether messages wait, and the neighbour has accepted none for too long."""
+        """Whether the queued messages have made no progress for ``LAG_LIMIT_S``."""
         is_waiting = self._is_busy and not self.is_held_back
         return is_waiting and now - self._progress_at > self._runtime.with_min_wait(LAG_LIMIT_S)
 
@@ -741,7 +752,7 @@ class NeighbourLink:
         return not self._is_busy and self.link.budget > 0
 
     def unreached_s(self, now: float) -> float:
-        """Return for how many seconds the link has been trying to reconnect, or 0 if it is not."""
+        """Return how many seconds the link has spent reconnecting, or 0 if the link is not reconnecting."""
         if not self.link.connection.is_reconnecting:
             self._unreached_at = None
         elif self._unreached_at is None:

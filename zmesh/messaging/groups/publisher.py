@@ -1,15 +1,14 @@
 """The entry point of publish/subscribe, and the publisher's side of subscriptions.
 
-``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriber.py``
-receives what peers publish.
+``Groups.publish`` checks a message, and appends it to a topic. The topic (``topics.py``) sends the message, and
+``subscriber.py`` receives it on the other nodes.
 
-In a *small* mesh, of up to 32 members, every node subscribes to every other. A larger mesh is called *wide*, and would
-need too many connections for that. In a wide mesh, broadcasts are forwarded along trees (``broadcast_trees.py``). A
-node subscribes only if it has agents in groups, and only to peers whose membership records say that they publish.
+In a *small* mesh, of up to 32 members, every node subscribes to every publisher. A larger mesh is called *wide*, and
+must save connections. It forwards broadcasts along trees (``broadcast_trees.py``). Only nodes that have agents in
+groups subscribe to the publishers.
 
-Before its first publication to a group, a node therefore announces that it publishes. Then it waits until all other
-nodes have subscribed or declined, or until a timeout. Nodes make this announcement in a small mesh too, because some
-peers may already consider the mesh wide, and because the mesh may grow later.
+Before its first publication to a group, a node announces that it is a publisher. It then waits, with a timeout, until
+all other nodes have subscribed or declined. Nodes do this in a small mesh too, because the mesh may become wide.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ logger = logging.getLogger("zmesh.publish")
 GROUP_TIMEOUT_S: Final = 2.0
 # A node can publish to this many groups at once. Each takes a few kB on this node and on every subscriber.
 MAX_GROUPS: Final = 10_000
-# Once ``MAX_GROUPS`` is reached, unused groups are looked for at this interval.
+# A publisher that has reached ``MAX_GROUPS`` tries to evict unused groups at this interval.
 ROOM_INTERVAL_S: Final = 0.1
 # A publisher waits this long for its peers to subscribe, which allows for many round trips and handshakes.
 SUBSCRIBE_TIMEOUT_S: Final = 2.0
@@ -96,15 +95,17 @@ SUBSCRIBE_TIMEOUT_S: Final = 2.0
 FIRST_TIMEOUT_S: Final = 10.0
 # In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
 FEW_MEMBERS: Final = 8
-CHECK_INTERVAL_S: Final = 0.05  # the timer resolution for reminders and retries, which wait 0.2 s or more
+# This is the resolution of the publish/subscribe timers. Their shortest timeout is 0.2 s.
+CHECK_INTERVAL_S: Final = 0.05
 # A busy publisher pauses at this interval and yields to the event loop. Large and ``newest=True`` messages are sent in
 # the background, and would otherwise be delayed.
 PAUSE_S: Final = 0.002
-# Each such pause lasts this many loop iterations. That is enough to read a ``newest=True`` subscriber's request, pick
-# its messages, and send them from a new task.
+# A busy publisher yields for this many loop iterations. That is enough to answer a ``newest=True`` subscriber that has
+# asked for more messages.
 PAUSE_TICKS: Final = 4
-OBSERVERS_WAIT_S: Final = 1.0  # A leaving node sends to its observers for at most this long.
-# A message to a queue group also carries the group's name and the key, for which this many bytes are reserved.
+# At shutdown, a node waits this long for its remaining messages to reach observers such as ``zmesh listen``.
+OBSERVERS_WAIT_S: Final = 1.0
+# A message to a queue group reserves this many bytes for the group name and the ``key`` argument of ``publish``.
 QUEUED_BYTES: Final = 512
 
 
@@ -112,7 +113,7 @@ class GroupMember(Protocol):
     """The part of an ``Agent`` that groups use."""
 
     agent_id: int
-    # This maps each group name to the name of the queue group that the agent has joined there.
+    # This maps a group name to the ``queue`` name that the agent gave when it joined the group.
     queues: dict[str, str]
 
 
@@ -213,7 +214,7 @@ class Groups:
         self.publisher.start()
 
     async def leave_mesh(self, timeout_s: float) -> None:
-        """Send what was published, and wait until the subscribers have it."""
+        """Send all pending messages, and wait up to ``timeout_s`` for the subscribers to receive them."""
         self.trees.leave()
         for topic in self._published.values():
             topic.flush()
@@ -237,8 +238,8 @@ class Groups:
     ) -> Receipt | None:
         """Publish a small message without waiting. Returns None if the caller must use ``publish`` instead.
 
-        This is the hot path. Some checks, such as the one for a policy, are skipped if the same agent has added the
-        previous message to the pending frame, because that message has passed them.
+        This is the hot path. When an agent adds consecutive messages to the same frame, some checks run only for the
+        first message.
         """
         topic = self._published.get(group)
         if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
@@ -266,7 +267,10 @@ class Groups:
         priority: MessagePriority = MessagePriority.NORMAL,
         encoding: Encoding = BYTES,
     ) -> Receipt:
-        """Send to every other agent in a group, or in the mesh if ``group`` is None. ``options`` are for broadcasts."""
+        """Send a message to all agents in a group, except the sender.
+
+        If ``group`` is None, broadcast to the whole mesh. ``options`` applies only to broadcasts.
+        """
         runtime = self._runtime
         if type(payload) is not bytes or len(payload) > self._plain_bytes:
             payload = self._checked(group, payload)
@@ -334,7 +338,10 @@ class Groups:
         return self._published.get(group) or await self._open_topic(group)
 
     async def readers(self, from_agent: int, group: str) -> list[str]:
-        """The nodes with agents in a group, this one first. Raises ``Refused`` if the sender may not publish there."""
+        """Return the id of this node, followed by the ids of the peers that subscribe to a group.
+
+        Raises ``Refused`` if the policy forbids ``from_agent`` to publish to the group.
+        """
         return (await self._topic_to_read(from_agent, group)).readers()
 
     async def publish_to_earlier(self, from_agent: int, group: str, payload: bytes, message_id: str) -> None:
@@ -435,7 +442,7 @@ class Groups:
             self._reconcile_pauses()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
-        """Broadcast a message that the caller has made, with its own id, timestamp and type. Raises ``UsageError``."""
+        """Broadcast an existing ``AgentMessage``, keeping its id and timestamp. Raises ``UsageError``."""
         message_id, timestamp = checked_label(message)
         check_options(message.from_agent, message.message_type, message.priority, message.ttl)
         is_default = message.message_type is MessageType.COMMAND
@@ -445,9 +452,9 @@ class Groups:
         return replace(receipt, _given_id=message_id)
 
     async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
-        """Wait until the other nodes have subscribed. Before the first publication, announce that this node publishes.
+        """Announce this node as a publisher if necessary, and wait until the other nodes have subscribed.
 
-        If this node has just joined, this first waits for the initial sync with the other nodes.
+        A node that has just joined the mesh first waits until it knows its peers.
         """
         if not self._has_begun:
             await self._startup_peers.wait_until_complete()
@@ -504,12 +511,15 @@ class Groups:
                 self._retain(topic)
 
     def retain_last_values(self, group: str) -> None:
-        """Retain a group's last values, whatever their size, unless the group already has a retention."""
+        """Keep a group's latest values for late subscribers, with enough room for a message of the maximum size.
+
+        Does nothing if a ``Retention`` already applies to the group.
+        """
         if self._retentions.of(group) is None:
             self.retain(group, Retention(limit_bytes=max(Retention().limit_bytes, self._runtime.max_message_bytes)))
 
     def _retain(self, topic: PublishedTopic) -> None:
-        """Apply the retention that was declared last for the topic's name."""
+        """Configure which messages a topic retains. If several rules match the topic, the newest rule wins."""
         retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
         topic.retained = None if retention is None else retention.new_records()
 
@@ -565,10 +575,10 @@ class Groups:
                 )
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
-        """Subscribe to a group at all peers. Returns the subscription at each live peer.
+        """Subscribe to a group, and return one ``TopicFeed`` for each live peer.
 
-        The work runs in a loop callback, because delivering retained messages may start handlers. Each handler is a
-        task that starts immediately, which is not possible from inside another task.
+        Subscribing can deliver retained messages, which starts their handlers eagerly. A handler cannot be started
+        eagerly from inside a task, so this method subscribes in an event loop callback.
         """
         subscribed: asyncio.Future[list[TopicFeed]] = self._runtime.loop.create_future()
 
@@ -589,7 +599,7 @@ class Groups:
                 subscribed.set_result([])
                 return
             subscribed.set_result(self.subscriptions.subscribe(topic))
-            # An agent is either an ordinary or a ``newest=True`` member, so end its membership of the other kind.
+            # An agent cannot be in a group both with and without ``newest=True``. The new membership replaces the old.
             self._remove_member(agent_id, other)
             self.subscriptions.stop_replays(agent_id)
 
@@ -597,7 +607,10 @@ class Groups:
         return await subscribed
 
     async def observe(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
-        """Make an agent an observer of groups until it is closed. Raises ``Refused``, ``UsageError``."""
+        """Subscribe an agent to groups as an observer, which skips messages rather than slow a publisher down.
+
+        The subscription lasts until the agent is closed. Raises ``Refused`` or ``UsageError``.
+        """
         for group in groups:
             self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent_id)
         observer = self._observers.add(agent_id, groups, last)
@@ -605,9 +618,9 @@ class Groups:
             self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
         if self._is_wide and groups:
             self._connect_all(is_in_groups=True)
-        # Yield once, so that this node's own publisher receives the observer's request.
+        # Yield to the event loop, so that the local publisher learns of the new observer.
         await asyncio.sleep(0)
-        # A timeout is not an error: a peer that does not answer now gets the request later.
+        # Ignore a timeout, because a slow peer will still learn of the observer later.
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 for confirmed in self.subscriptions.announce_observers():
@@ -640,7 +653,8 @@ class Groups:
         self._leave_queue(agent, group)
         to_notify = self._unsubscribe(agent.agent_id, checked_group(group))
         links = self._links
-        with suppress(TimeoutError):  # a peer that does not answer now gets the control message later
+        # Ignore a timeout, because a slow peer will still be notified later.
+        with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(
                     *(links.link_to_node(node).flush_control_messages() for node in to_notify), return_exceptions=True
@@ -684,7 +698,10 @@ class Groups:
         self._members.slow_consumers.forget(agent_id)
 
     def never_stall_for(self, agent_id: int) -> None:
-        """Let a stuck agent miss messages instead of blocking publishers, even if it is their only receiver."""
+        """Never block publishers for this agent. If the agent is stuck, it misses messages instead.
+
+        This applies even if the agent is the only receiver.
+        """
         self._members.slow_consumers.never_stall_for(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
@@ -695,10 +712,10 @@ class Groups:
     # -- peers ---------------------------------------------------------------------------------------------------------
 
     def connect(self, record: NodeRecord, address: PeerAddress | None, *, is_wide: bool) -> None:
-        """Add a peer: subscribe to it if an agent here needs that, and expect it to subscribe to this node.
+        """Add a peer, and subscribe to it if necessary. Broadcasts then wait for the peer to subscribe to this node.
 
-        ``address`` is its publish endpoint, if known. ``is_wide`` says that the mesh is too large for all nodes to
-        subscribe to each other.
+        ``address`` is the peer's publish endpoint, if known. ``is_wide`` is true if the mesh is too large for all nodes
+        to subscribe to each other.
         """
         node_id = record.node_id
         incarnation = record.incarnation
@@ -720,9 +737,11 @@ class Groups:
     def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
         """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it.
 
-        In a mesh of up to ``FEW_MEMBERS``, nodes subscribe in advance. In a larger mesh, they subscribe only to peers
-        that publish. In a very large (wide) mesh, broadcasts arrive along trees, so this node subscribes to those peers
-        only while one of its agents is in a group.
+        The rule depends on the size of the mesh:
+
+        - Up to ``FEW_MEMBERS`` nodes: subscribe even before the peer publishes.
+        - More nodes: subscribe once the peer publishes.
+        - So many nodes that broadcasts use trees: subscribe if the peer publishes and a local agent is in a group.
         """
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
@@ -736,7 +755,10 @@ class Groups:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
     def _subscribes_early(self, record: NodeRecord) -> bool:
-        """Whether this node and a peer subscribe to each other in advance. Clients rarely publish, so they do not."""
+        """Whether this node and a peer subscribe to each other before either has published.
+
+        This is false if either node is a client, because clients rarely publish.
+        """
         return self._has_few_members and not (self._is_client or record.client)
 
     def _records(self) -> list[NodeRecord]:
@@ -765,7 +787,7 @@ class Groups:
                 self._connect(record, address, is_in_groups=is_in_groups)
 
     def set_wide(self, is_wide: bool) -> None:
-        """Set whether the mesh is too large for all to subscribe to all. If so, broadcasts travel along trees."""
+        """Switch broadcasts to spanning trees if the mesh is large (``is_wide``), and back to PUB/SUB if it is not."""
         if is_wide == self._is_wide:
             return
         self._is_wide = is_wide
@@ -775,14 +797,14 @@ class Groups:
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-            # Subscribe to every peer, whatever ``record.publishes`` says. Broadcasting along the trees does not set
-            # that flag, so relying on it would miss some broadcasters.
+            # Subscribe to every peer, even if ``record.publishes`` is false. A peer that has only broadcast along the
+            # trees has not set that flag.
             for record, address in self._peers.values():
                 if record.node_id not in self._away:
                     self._subscribe_at(record, address)
 
     def set_size(self, members: int) -> None:
-        """Set the size of the mesh, which decides whether to subscribe in advance to peers that are added later."""
+        """Record the mesh's size. Up to ``FEW_MEMBERS``, this node subscribes to new peers before they publish."""
         self._has_few_members = members <= FEW_MEMBERS
 
     def peer_away(self, node_id: str) -> None:
@@ -833,18 +855,18 @@ class Groups:
 
 # -- all topics, and their subscribers ---------------------------------------------------------------------------------
 
-# A peer's subscription creates a new topic only while this node has fewer topics than this.
+# Once a node has this many topics, it refuses subscriptions that would create another topic.
 MAX_TOPICS_FOR_PEERS: Final = 10_000
-# At least this many topics are created between two searches for unused topics.
+# After evicting idle topics, the publisher allows at least this many new topics before its next routine cleanup.
 SPARE_TOPICS: Final = 5000
 # The publisher remembers the next message number of this many evicted topics, so that their numbering can continue. The
 # limit matches ``MAX_TOPICS_PER_PEER``, the number of topics that a subscriber tracks for each publisher.
 MAX_PAST_TOPICS: Final = 20_000
-# To enforce policy changes, the publisher remembers up to this many groups that each node has subscribed to. A node
-# with more is treated as a subscriber of all groups.
+# The publisher remembers up to this many subscribed groups per peer, to check them when the policy changes. A peer that
+# exceeds the limit is checked as if it had subscribed to all groups.
 MAX_GRANTED: Final = 100
-# The groups of at most this many nodes are remembered. Beyond that, the node that subscribed first is disconnected, and
-# subscribes again if it is still running.
+# The publisher remembers the subscribed groups of at most this many nodes. Beyond the limit, it disconnects the oldest
+# subscriber. A subscriber that is still running then subscribes again.
 MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
 # Every topic control message has a message number (its ``position``). A wildcard pattern has no messages of its own, so
@@ -861,11 +883,11 @@ FROM_SUBSCRIBERS: Final = (
 
 
 class Publisher:
-    """The topics that this node publishes, and the subscriptions of its peers to them.
+    """Manages the topics that this node publishes, and their subscribers.
 
-    It owns the publish socket. It authorizes each subscription that arrives there, passes subscribers' position reports
-    and repair requests to the right ``PublishedTopic``, and evicts topics that are no longer used. Peers choose what
-    they subscribe to, so every table here has a limit.
+    The publisher owns the PUB socket, and authorizes each subscription. It passes acknowledgements and retransmission
+    requests to the right ``PublishedTopic``. Its tables have size limits, so that peers cannot exhaust memory by
+    subscribing. Unused topics are evicted.
     """
 
     def __init__(
@@ -896,18 +918,18 @@ class Publisher:
         # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
         # again, message ids would repeat, and subscribers could drop new messages as duplicates.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        # ``_past`` has a size limit, so a topic that is missing from it may still have been used before. Such topics
-        # start at this number, which is above all numbers that ``_past`` has dropped.
+        # A topic that is not in ``_past`` starts its numbering here. ``_past`` drops old entries when it is full, so
+        # this number is kept above every message number that those topics have used.
         self._other_past = PastTopic()
         self._patterns = PatternSubscribers()
         # This maps each topic that may have unacknowledged messages to the time of its next check.
         self._behind: dict[PublishedTopic, float] = {}
         # These nodes have said that they will not subscribe to broadcasts, so publishing does not wait for them.
         self._declined: dict[str, None] = {}
-        # For each node, these are the groups and patterns from which a policy change has unsubscribed it.
+        # This maps each peer to the subscriptions (groups or patterns) that it has lost through a policy change.
         self._forbidden: dict[str, dict[str, None]] = {}
-        # These are the groups that each node was allowed to subscribe to. They are kept after the node unsubscribes,
-        # because the PUB socket may still be sending them, which matters if a new policy forbids them.
+        # This maps each peer to the groups that it has subscribed to, for checking against a new policy. A group stays
+        # listed after the peer unsubscribes, because the PUB socket may still be sending the group's messages.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._lag_check_at = 0.0
@@ -935,7 +957,7 @@ class Publisher:
         self._publish_socket.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
-        """The topic of a group, or of the broadcast; made on first use."""
+        """Return a group's topic, creating it if necessary. If ``group`` is None, return the broadcast topic."""
         name = topic_of(group)
         topic = self._topics.get(name)
         if topic is None:
@@ -985,11 +1007,11 @@ class Publisher:
             self._other_past = PastTopic(max(oldest.next_record, self._other_past.next_record))
 
     def has_topic(self, group: str) -> bool:
-        """Whether the group was published to here, or a peer has subscribed to it."""
+        """Whether the group's topic exists. A local publication or a peer's subscription creates the topic."""
         return topic_of(group) in self._topics
 
     def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
-        """Give an agent of this node what is retained here for a group, or for all groups that match a pattern."""
+        """Deliver to a local agent the ``last`` newest retained messages of each topic that matches ``group``."""
         for topic in self._topics.values():
             if topic.matches(group):
                 topic.deliver_retained(agent_id, last)
@@ -1011,13 +1033,13 @@ class Publisher:
                     feed.offer_retained(group, topic.retained.last_records(request.last))
 
     def count_durable(self, from_agent: int, group: str, size: int) -> None:
-        """Add a durable message, which is not sent in a frame, to the rate of its topic."""
+        """Count a durable message in its topic's statistics. Ordinary messages are counted when they are sent."""
         self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 
     def expect_subscription(self, node_id: str) -> None:
-        """Make the next broadcast wait until a new node has subscribed, unless it has already done so or declined."""
+        """Make broadcasts wait for a node to subscribe. Does nothing if the node has already subscribed or declined."""
         if not self.topic(None).machine.is_subscribed(node_id) and node_id not in self._declined:
             self.awaited[node_id] = None
 
@@ -1027,7 +1049,7 @@ class Publisher:
         self._arrived.set()
 
     def peer_away(self, node_id: str) -> None:
-        """Stop waiting for a node that is dead or has left. The caller must add it to ``away`` first."""
+        """Stop waiting for a peer that is dead or has left. The peer must already be in ``self._away``."""
         self.stop_expecting(node_id)
         for topic in self._behind:
             topic.machine.release()
@@ -1071,8 +1093,8 @@ class Publisher:
         else:
             subscribed = self.topic(group)
             if group is not None and node_id in self._patterns.matching(group):
-                # One of the node's wildcard patterns matches this group, so mark it as a wildcard subscriber. An
-                # earlier mark is lost if the topic was evicted and has just been recreated.
+                # Tell the topic that the peer also subscribes through a wildcard pattern. A topic that was evicted and
+                # recreated no longer knows this.
                 subscribed.enlist(node_id)
             subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
             if topic == BROADCAST_TOPIC:
@@ -1086,9 +1108,9 @@ class Publisher:
             self.disconnect(next(iter(self._granted)))
 
     def _granted_too_much(self) -> list[str]:
-        """Return the nodes to which the PUB socket may still be sending a group that the policy now forbids.
+        """Return the peers that may still be receiving messages that the policy now forbids.
 
-        This reads the policy directly, so that no refusal is recorded: the node may already have left the group.
+        This avoids ``access.may``, which would record a refusal even for a peer that has already unsubscribed.
         """
         access = self._runtime.access
         if (policy := access.enforced) is None:
@@ -1100,7 +1122,7 @@ class Publisher:
         ]
 
     def disconnect(self, node_id: str) -> None:
-        """Close a subscriber's connection. If the node still runs, it reconnects and subscribes again."""
+        """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
         self._granted.pop(node_id, None)
         self._publish_socket.cut(node_id)
 
@@ -1145,7 +1167,7 @@ class Publisher:
         return ended
 
     def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
-        """Return the delivery status of a message that this node has published, or None if it has not."""
+        """Return the delivery status of a message, or None if this node did not publish the message."""
         found = self._topics.get(topic)
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
@@ -1178,8 +1200,8 @@ class Publisher:
             )
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
-        # Drop the unsent control messages about the subscriptions that end here. Keep those that this node sends as a
-        # subscriber of the peer.
+        # Drop the unsent control messages about the peer's subscriptions. Keep the messages about this node's own
+        # subscriptions.
         if link is not None:
             link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
         for topic in self._topics.values():
@@ -1187,11 +1209,11 @@ class Publisher:
             topic.update_room()
 
     def forget_incarnation(self, node_id: str) -> None:
-        """Forget the subscriptions of a node's earlier incarnation.
+        """Forget the subscriptions of a peer's earlier incarnation.
 
-        A node can get a new incarnation without restarting, and then still needs its wildcard and ``newest=True``
-        subscriptions. To find out, this method sends a TAIL message, which asks for an acknowledgement, for each such
-        subscription. If the node acknowledges, the subscription is restored.
+        A peer can get a new incarnation without restarting, so it may still need its wildcard and ``newest=True``
+        subscriptions. This method asks the peer about each of them with a TAIL message. If the peer acknowledges the
+        message, that subscription is restored.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -1223,7 +1245,7 @@ class Publisher:
     # -- control messages and time -------------------------------------------------------------------------------------
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
-        """Handle a subscriber's acknowledgements on a fast path. Yields the remaining control messages, in order."""
+        """Handle acknowledgements (POSITION messages) on a fast path. Yields the unhandled messages, in order."""
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
@@ -1248,8 +1270,8 @@ class Publisher:
         elif topic is not None:
             self._receive_topic_control(node_id, control, topic)
         elif control.kind is TopicControlKind.POSITION:
-            # The node acknowledges messages, so it still considers itself subscribed. Restore its subscription, which a
-            # delayed UNSUBSCRIBED message may have removed after the node left the group and rejoined.
+            # Only subscribers send POSITION, but this node has no such subscription. A delayed UNSUBSCRIBED may have
+            # removed the subscription after the peer left the group and rejoined. Subscribe the peer again.
             self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
@@ -1265,8 +1287,8 @@ class Publisher:
                 self._declined[node_id] = None
                 self.stop_expecting(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
-                # Find out whether the node still wants this pattern, by confirming the subscription again. The node
-                # replies with its position if it does, and with UNSUBSCRIBED if it does not.
+                # The peer may have left this wildcard pattern too. To find out, send it another confirmation. The peer
+                # replies with POSITION if it is still subscribed, and with UNSUBSCRIBED otherwise.
                 self._confirm_pattern(node_id, topic_of(pattern))
         else:
             topic.send_retained(node_id, control)
@@ -1277,7 +1299,7 @@ class Publisher:
         if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
         if control.kind is TopicControlKind.POSITION:
-            # Only subscribers send acknowledgements. Resubscribe the node, in case a delayed UNSUBSCRIBED removed it.
+            # Only subscribers send POSITION. Subscribe the peer again, in case a delayed UNSUBSCRIBED has removed it.
             self._subscribe_pattern(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
             self.conflating_publisher.unsubscribe(node_id, control.topic)
@@ -1294,8 +1316,8 @@ class Publisher:
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
             else:
-                # Check the topic again within ``TAIL_WAIT.first_s``, even if ``due`` is later. Publishing does not
-                # reschedule the check, and a new message's acknowledgement can be overdue after that time.
+                # ``due`` covers only the messages published so far, and publishing does not reschedule this check. A
+                # new message can be overdue after ``TAIL_WAIT.first_s``, so check at least that often.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S

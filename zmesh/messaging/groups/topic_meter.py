@@ -40,7 +40,7 @@ class TopicMeter:
                 del self.agents[:-MAX_AGENTS]
 
     def rates(self, now: float) -> tuple[float, float]:
-        """Messages and bytes per second. They are zero after ``2 * PERIOD_S`` seconds without a message."""
+        """Return (messages per second, bytes per second). Both are zero after ``2 * PERIOD_S`` without a message."""
         if now - self.last_at >= 2 * PERIOD_S:
             return 0.0, 0.0
         since, messages, size = self._previous
