@@ -27,7 +27,7 @@ def look_up(order: str) -> str:
 
 
 def refund(what: str, key: str) -> str:
-    """A payment service takes ``key`` as its idempotency key: if this step runs twice, it pays once."""
+    """Call your payment service here. ``key`` is an idempotency key, which prevents a double refund on a retry."""
     return f"refunded {what} (payment {key[:8]})"
 
 

@@ -83,7 +83,7 @@ class JobKind(enum.Enum):
 class DiskJob(NamedTuple):
     """A storage operation, whose result goes to ``TitanicMachine.finish_job``.
 
-    ``socket`` is the socket name of the server's internal Majordomo worker or client that needs the result.
+    The server contains several Majordomo workers and clients. ``socket`` names the one that needs the result.
     """
 
     kind: JobKind
@@ -111,7 +111,10 @@ class TitanicClient(MajordomoClient):
         return _read_id(self._ask(JobKind.SAVE_REQUEST, body))
 
     def fetch(self, request_id: str) -> Body | None:
-        """Return the reply, or None if it is pending. Raises ``HandlerFailed``, or ``PeerError`` for an unknown id."""
+        """Return the reply, or None if it is pending.
+
+        Raises ``HandlerFailed`` if the service's handler failed, and ``PeerError`` if the id is unknown.
+        """
         answer = self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
@@ -142,7 +145,10 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         return _read_id(await self._ask(JobKind.SAVE_REQUEST, body))
 
     async def fetch(self, request_id: str) -> Body | None:
-        """Return the reply, or None if it is pending. Raises ``HandlerFailed``, or ``PeerError`` for an unknown id."""
+        """Return the reply, or None if it is pending.
+
+        Raises ``HandlerFailed`` if the service's handler failed, and ``PeerError`` if the id is unknown.
+        """
         answer = await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
         return None if answer is None else self._codec.decode(answer)
 
@@ -244,7 +250,7 @@ class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
             self._driver.act(self._machine.finish_job, job, status, frames)
 
     def close(self) -> None:
-        """Tell the broker that this server leaves, and close the file."""
+        """Disconnect from the broker, and close the SQLite file."""
         self._driver.close(self._machine.leave)
         self._store.close()
 

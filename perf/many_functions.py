@@ -71,7 +71,7 @@ def send(url: str, token: str, case: Case, count: int) -> None:
 
 
 async def cost_ms(url: str, token: str, case: Case, count: int) -> float:
-    """Return the lowest CPU time per request of several runs, excluding the client's thread."""
+    """Return the event loop's CPU time per request, in the fastest of several runs."""
     costs = []
     for _ in range(RUNS):
         began = time.thread_time()

@@ -51,7 +51,8 @@ WARMUP_SHARE = 0.1
 SLEEP_S = 10.0
 FORGETS_AFTER_S = 3
 
-# The laptop's peer is its relay, another public member, or a node behind another NAT.
+# The speed cases send to a node behind a NAT. The sender is, respectively: that node's relay, another public node, or a
+# node behind a second NAT.
 PEERS = ("its-relay", "one-hidden", "both-hidden")
 
 
@@ -73,7 +74,7 @@ def behind_nat(internet: Internet, mesh: Residents, name: str, *, is_mapped: boo
 
 
 def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Measured:
-    """Measure requests and messages from the peer to the laptop, which is behind a NAT.
+    """Measure the speed of requests and messages from a peer to "laptop", a node behind a NAT.
 
     The opposite direction is not measured, because the laptop may reach the peer without a relay.
     """
@@ -115,7 +116,7 @@ def first_join(internet: Internet, mesh: Residents) -> float:
 
 
 def settled(internet: Internet, mesh: Residents, *relays: str) -> tuple[Resident, Resident]:
-    """Start the named relays. Return two nodes behind separate NATs that have already exchanged messages."""
+    """Start the named relays, and two nodes behind separate NATs. Return both nodes once they have communicated."""
     for name in relays:
         mesh.start(name, internet.machine())
     laptop, desk = behind_nat(internet, mesh, "laptop"), behind_nat(internet, mesh, "desk")
@@ -153,7 +154,7 @@ def laptop_sleeps(internet: Internet, mesh: Residents) -> float:
 
 
 def laptop_is_frozen(frozen_s: float, internet: Internet, mesh: Residents) -> float:
-    """Suspend the laptop's process while its machine stays connected, and both nodes have a backlog to send."""
+    """Time the recovery after a node's process is suspended during a two-way transfer. Its machine stays online."""
     laptop, desk = settled(internet, mesh, "server")
     for sender, receiver in ((desk, laptop), (laptop, desk)):
         sender("start_transfer", receiver.agent_id, "upload", BACKLOG_MESSAGES, MESSAGE_BYTES)
@@ -228,7 +229,7 @@ def main(argv: list[str]) -> int:
         sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
     results = Results(GOALS, options)
     for peer in PEERS:
-        # With a delay, the speed cases would measure nothing but that delay.
+        # Skip the speed cases if latency is simulated, because they would only measure that latency.
         if not options.round_trip_ms and results.wants(case := f"speed/{peer}"):
             relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
             direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))

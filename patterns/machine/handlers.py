@@ -25,7 +25,8 @@ logger = logging.getLogger("zmesh.patterns")
 # A client that understands ``ErrorReply`` starts a frame of its return address with this prefix.
 ACCEPTS_ERRORS: Final = b"zmesh1:"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
-MAX_ERROR_BYTES: Final = 4096  # An exception's text is truncated to this size, as in the mesh.
+# An exception's text is truncated to this size.
+MAX_ERROR_BYTES: Final = 4096
 # If a handler raises one of these exceptions, a blocking ``serve`` fails the request and keeps serving.
 # ``CancelledError`` is included because a blocking call cannot be cancelled, so the error must come from asyncio code
 # inside the handler.
@@ -88,9 +89,9 @@ def name_of(handle: object) -> str:
 class RequestHandler:
     """Runs a user's function on the frames of a request, and returns the frames of its reply.
 
-    If the function raises, or returns what cannot be sent, that is logged, and the reply is an ``ErrorReply``. With
-    ``raise_errors`` the exception propagates instead. A request that the codec cannot decode never reaches the
-    function, and always gets an ``ErrorReply``.
+    If the function raises or its result cannot be sent, the error is logged and returned as an ``ErrorReply``. With
+    ``raise_errors`` the exception propagates instead. A request that cannot be decoded never reaches the function, and
+    always gets an ``ErrorReply``.
     """
 
     def __init__(self, handle: Callable[..., Any], codec: FrameCodec, raise_errors: bool) -> None:

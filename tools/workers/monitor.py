@@ -36,8 +36,8 @@ EVICTION_TIMEOUT_S: Final = 5.0
 # leaves time to release its jobs before the shutdown watchdog ends the process.
 LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
-# A thread that wakes this often during a measurement is assumed to be waiting for the GIL. Such a thread wakes every 5
-# ms, so it reaches the threshold even on a loaded machine.
+# A thread that wakes this many times within ``INTERRUPT_TIMEOUT_S`` is assumed to be waiting for the GIL. Such a thread
+# wakes every 5 ms, so it reaches the threshold even on a loaded machine.
 GIL_WAKEUPS: Final = 10
 # A thread that uses this many CPU ticks within ``CPU_SAMPLE_S`` counts as busy. A thread that only waits for the GIL
 # uses about one tick.
@@ -54,7 +54,7 @@ class HangMonitor:
     """
 
     def __init__(self, network: AgentNetwork, worker: WorkerProcess, on_spared: Callable[[], None]) -> None:
-        """``on_spared`` is called when a worker reaches the hang timeout, but lets the blocking code continue."""
+        """``on_spared`` is called when a blocked worker reaches the hang timeout but has been granted extra time."""
         self._on_spared = on_spared
         self._node = node_of(network)
         self._timers = self._node.plane.runtime.timers
@@ -107,7 +107,7 @@ class HangMonitor:
         before = _lock_waits(worker.pid)
         dump = await self._signal([thread or worker.pid], INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(dump, is_thread_known=thread is not None)
-        # Several threads might hold the GIL. Narrow them down by excluding the threads that are waiting for it.
+        # If it is unclear which thread holds the GIL, rule out the threads that are waiting for the GIL.
         if len(stacks) > 1 and not worker.is_answering:
             waiters = [each for each, n in _lock_waits(worker.pid).items() if n - before.get(each, n) >= GIL_WAKEUPS]
             names = re.findall(rb"Current thread( 0x\w+ )", await self._signal(waiters, INTERRUPT_TIMEOUT_S / 2))
@@ -160,7 +160,11 @@ def _lock_waits(pid: int) -> dict[int, int]:
 
 
 def suspect_stacks(dump: bytes, waiters: Collection[bytes] = (), *, is_thread_known: bool) -> list[list[SourceLine]]:
-    """Parse a ``faulthandler`` dump. Returns the signalled thread's stack, or every stack that may hold the GIL."""
+    """Parse a ``faulthandler`` dump, and return the stacks that may be causing the hang.
+
+    If ``is_thread_known``, return only the stack of the dump's "Current thread". Otherwise, return the stack of every
+    thread that might hold the GIL. ``waiters`` has the ids of threads to rule out, because they wait for the GIL.
+    """
     stacks = []
     for thread in dump.decode("unicode_escape", errors="replace").split("\n\n"):
         frames = re.findall(r'File "(.*)", line (\d+) in (.*)', thread)[::-1]

@@ -1,4 +1,4 @@
-"""One named socket of a driver, with all that is known about its connections."""
+"""``PatternSocket``, which wraps a ZeroMQ socket and tracks the state of its connections."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
 
 
 class PatternSocket:
-    """A ZeroMQ socket with its monitor, traffic meters and backlog. Connection errors are kept across a reopen.
+    """Wraps a ZeroMQ socket, and tracks its connections, traffic and unread messages.
+
+    The wrapper remembers connection errors even after the socket is reopened.
 
     ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message.
     """
@@ -128,8 +130,8 @@ class PatternSocket:
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
         self.read_events()
         samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
-        # If a complete message has arrived since the last sample, report no received bytes. The state machine has
-        # already seen that message, and a message that it rejected must not postpone its timeouts.
+        # Reporting received bytes postpones the state machine's timeouts. So report none if a complete message has
+        # arrived since the last sample: the machine has already seen that message, and may have rejected it.
         received_bytes = 0 if self._has_message_since_sample else sum(received for received, _ in samples)
         sent_bytes = sum(sent for _, sent in samples)
         self._has_message_since_sample = False
@@ -139,11 +141,11 @@ class PatternSocket:
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 
     def is_readable(self) -> bool:
-        """Whether a message is waiting. If none is, ZeroMQ's file descriptor will signal the next message."""
+        """Whether a message is waiting. After a False result, it is safe to wait on ZeroMQ's file descriptor."""
         return bool(self._backlog or int(self.socket.get(EVENTS)) & POLLIN)
 
     def drain(self) -> bool:
-        """Move waiting messages to the backlog, and return whether the backlog has any. ``receive`` reads it first."""
+        """Move the socket's waiting messages to the backlog, for ``receive``. Return whether the backlog has any."""
         self.read_events()
         if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
             return False

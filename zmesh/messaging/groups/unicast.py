@@ -1,11 +1,13 @@
 """Sends published messages to one node over its link, instead of to all subscribers over the PUB socket.
 
-The PUB socket sends each frame whole, and to every subscriber of the topic. That suits neither a large message, which
-would delay everything behind it, nor conflated messages, which each subscriber pulls at its own pace. A link splits a
-large payload into chunks, lets urgent messages pass between them, and uses shared memory or TLS.
+The PUB socket sends each frame whole, to every subscriber of the topic. A link is better in two cases:
 
-``UnicastChannel`` carries typed messages over the links. The ``conflating_*`` and ``observer*`` modules build their
-protocols on it. ``LargeMessages`` uses it to send large frames and *repairs* (retransmissions) to ordinary members.
+- A large message would delay everything behind it. A link sends the message in chunks, and lets urgent messages pass. A
+  link can also use shared memory or TLS.
+- A *conflating* subscriber wants only the latest messages, and pulls them at its own pace.
+
+``UnicastChannel`` carries typed messages over the links, for the ``conflating_*`` and ``observer*`` modules.
+``LargeMessages`` uses the same channel for large frames and *repairs* (retransmissions).
 """
 
 from __future__ import annotations
@@ -36,10 +38,10 @@ HEADER_BYTES: Final = 40
 
 
 class UnicastChannel:
-    """Sends unicast messages to nodes, including this one, and dispatches those that arrive by their type.
+    """Sends messages to individual nodes, including this node. Passes each incoming message to its type's handler.
 
-    Each message has a small *header*, and may have a large payload, its *body*. The body is sent as a separate record
-    directly before the header, which avoids copying it into the header.
+    Each message has a small *header*, and may have a large payload, its *body*. To avoid a copy, the body is sent as a
+    separate record, directly before the header.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
@@ -76,7 +78,7 @@ class UnicastChannel:
         self._bodies.pop(node_id, None)
 
     def send_control(self, node_id: str, header: UnicastMessage) -> None:
-        """Send a header without a body. This ignores flow control, because each caller has only a few in flight."""
+        """Send a header without a body. This bypasses flow control, because callers send few headers at a time."""
         if node_id == self._runtime.node_id:
             self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
@@ -106,9 +108,9 @@ class UnicastChannel:
     def _receive(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        """Pair each header with the preceding body, and call its handler.
+        """Pass each incoming header to its handler, together with the body that arrived just before the header.
 
-        Returns 0, so that no link credit is held: topics and conflated subscriptions have their own flow control.
+        Returning 0 releases the link's credit immediately. Subscriptions have their own flow control.
         """
         node_id = outbox.origin.node_id
         for payload in record_group.payloads:
@@ -122,9 +124,9 @@ class UnicastChannel:
 
 
 class LargeMessages:
-    """Sends frames and retained pages that are too large for the publish socket, to each subscriber over its link.
+    """Sends published data that is too large for the PUB socket. Each subscriber gets a copy over its own link.
 
-    It also sends the retransmissions that do not fit into a congested link's next frame.
+    This class also sends retransmissions in the background when a link is congested.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
@@ -132,10 +134,12 @@ class LargeMessages:
         self._links = links
         self._unicast = unicast
         self._away = away
-        # These are the sizes of the unacknowledged frames, by node and topic. The inner key detects duplicates. It is a
-        # frame's first message number, a negative number for a retained page, or the leading bytes of a repair.
+        # This maps (node, topic) to ``{frame id: size}`` for the unacknowledged frames. The frame id is:
+        # - the first message number, for a published frame
+        # - a negative number, for a page of retained messages
+        # - the leading bytes, for a retransmission
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
-        # For each node, this is how far its link's records were acknowledged at the last call of ``progressing``.
+        # ``progressing`` saves each node's latest acknowledgement number here, to compare it on the next call.
         self._acked: dict[str, int] = {}
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
@@ -184,9 +188,9 @@ class LargeMessages:
         return [node_id for node_id, _ in self._in_flight]
 
     def progressing(self) -> list[tuple[str, bytes]]:
-        """Return the (node, topic) of each transfer whose link has had an acknowledgement since the last call.
+        """Return the (node, topic) of each transfer that is making progress, however slowly.
 
-        Such a subscriber is slow, but not stalled.
+        Progress means that the node has acknowledged any record since the last call of this method.
         """
         before = self._acked
         links = self._links.by_node

@@ -55,16 +55,18 @@ INTERLEAVED = Kind.INTERLEAVED
 # in bytes. It returns how many records it has not finished with, and later releases their credit to the
 # ``CreditWindow``.
 RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
-# A topic control receiver gets a peer's node id, its topic control messages, and the published frames that it resends.
+# This callback takes a peer's node id, a list of topic control messages, and a list of retransmitted frames.
 TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
 
 
 class RecordDispatcher:
-    """Passes incoming records to agents, to open requests, and to the components that have registered for a kind.
+    """Routes each incoming record to the component that handles it.
 
-    This is the demultiplexer of the receive path. Messages and requests pass the access check and become a ``Batch``
-    for a mailbox. Replies resolve their requests. Every receiver returns how many records it still holds; their credit
-    is returned later, through the ``CreditWindow``, which is how backpressure reaches the sender.
+    Messages and requests are authorized, and then go to an agent's mailbox. Replies go to the requests that await them.
+    Other records go to the component that has registered for their ``Kind``.
+
+    Each component reports how many records it is still processing. The sender gets the credit for those records back
+    only when they are finished, which provides backpressure.
     """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, requests: OpenRequests) -> None:
@@ -198,7 +200,7 @@ class RecordDispatcher:
         return self._session_keys.open(sender, record_group.payloads, purpose)
 
     def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
-        """Dispatch a node's control messages about topics, and the published frames that it sends again."""
+        """Dispatch a peer's topic control messages and its retransmitted frames (``repairs``)."""
         if self._topic_controls is not None:
             self._topic_controls(node_id, controls, repairs)
 
@@ -224,7 +226,7 @@ class RecordDispatcher:
     # -- registration --------------------------------------------------------------------------------------------------
 
     def register(self, receive: RecordReceiver, *kinds: Kind) -> None:
-        """Send records of these kinds to a component: durable messages, broadcast trees, shared state."""
+        """Register ``receive`` as the handler for incoming records of these kinds."""
         for kind in kinds:
             self._receivers_by_kind[kind] = receive
 
@@ -233,7 +235,7 @@ class RecordDispatcher:
         self.register(self._drop, *kinds)
 
     def register_control(self, kind: type[ControlMessage], receive: Callable[[Outbox, Any], None]) -> None:
-        """Send control messages of this type to a component."""
+        """Register ``receive`` as the handler for incoming control messages of this type."""
         self._control_receivers[kind] = receive
 
     def register_topic_controls(self, receive: TopicControlReceiver) -> None:
@@ -243,7 +245,7 @@ class RecordDispatcher:
     # -- the end of a session ------------------------------------------------------------------------------------------
 
     def end_session(self, outbox: Outbox, error: NetworkError) -> None:
-        """Fail everything that waits for the other end of ``outbox``, because the session is over."""
+        """Fail all operations that are waiting for a peer whose session has ended. ``outbox`` identifies the peer."""
         self.requests.fail(outbox, error)
         self.delivery_status.fail(outbox, error)
         self.full_mailboxes.fail(outbox, error)

@@ -4,11 +4,11 @@
 decides which messages in a receiver's journal are delivered to handlers. Both hold only numbers, sizes and times: the
 journals hold the messages. Their drivers, which do the I/O, are in ``zmesh.messaging.durable``.
 
-A **sequence** is the ordered messages from one journal to one agent with one priority. Messages that are sent together
-are processed together, as a **span**: consecutive numbers of one sequence that share a row in each journal, and are
-sent, delivered and deleted as one. Every operation here costs the same for a span as for a single message. A span is
-**out** while it awaits an acknowledgement (at the sender), or while a handler has it (at the receiver). A message has
-**ended** once it needs no further delivery: see ``RemovalCause`` and ``MakeDeadLetter``.
+- A **sequence** is an ordered stream of messages with the same sending journal, receiving agent and priority.
+- A **span** is a range of consecutive messages in a sequence. It is stored in one journal row, and is sent, delivered
+  and deleted as a unit. Here, a span costs no more to process than a single message.
+- A span is **out** while it awaits an acknowledgement (at the sender), or while a handler has it (at the receiver).
+- A message has **ended** once it needs no further delivery: see ``RemovalCause`` and ``MakeDeadLetter``.
 """
 
 from __future__ import annotations
@@ -117,8 +117,9 @@ class ReceivedSpan(NamedTuple):
     expires_at: float | None = None
     # The journal has recorded this many delivery attempts. If there are any, the span has only one message.
     attempts: int = 0
-    is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span to another agent.
-    # If true, another node was lost while it had these messages, so they may crash their handler's process.
+    # If true, the sender keeps a copy of these messages, and may reassign them to another agent.
+    is_reassignable: bool = False
+    # If true, these messages were assigned to another node that then failed. They may have caused that failure.
     is_poison_candidate: bool = False
 
     @property
@@ -127,8 +128,8 @@ class ReceivedSpan(NamedTuple):
         return 1 + self.last - self.first
 
 
-# This special attempt count marks a message as finished. A journal row stores several messages, and a finished message
-# cannot be deleted while an earlier message of its row is unfinished.
+# The journal stores this value as the attempt count of a message that is finished, but cannot be deleted yet. That
+# happens when an earlier message in the same journal row is unfinished.
 ENDED: Final = -1
 
 
@@ -148,7 +149,10 @@ def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[R
 
 
 def parts_in(first: int, last: int, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int, bool]]:
-    """Split the numbers ``first`` to ``last`` into parts inside and outside ``ranges``: (first, last, is_inside)."""
+    """Split the range ``first`` to ``last`` at the boundaries of ``ranges``.
+
+    Yields (first, last, is_inside) for each part. ``is_inside`` is true if the part lies within one of ``ranges``.
+    """
     for begin, end in ranges:
         if end < first or begin > last:
             continue
@@ -177,13 +181,14 @@ class Gap(Struct, frozen=True):
 class DeliverSpan(Struct, frozen=True):
     """An effect: pass these messages to their agent's handler, one after the other.
 
-    If the handler suspends, the driver must pass it no more messages of this span, and report its progress with
-    ``DurableReceiver.handled``.
+    If the handler suspends, the driver must stop delivering this span, and call ``DurableReceiver.handled``.
 
     If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
-    Otherwise, a message that crashes its process would be retried forever. First attempts usually skip this commit. To
-    make up for that, a restarted node sets ``must_count_first`` for the first ``COUNTED_AT_START`` messages of each
-    sequence. The driver must therefore keep delivery less than that many messages ahead of the last committed deletion.
+    This keeps a message that crashes its process from being retried forever.
+
+    First attempts usually skip that commit. After a restart, the commit is required for the first ``COUNTED_AT_START``
+    stored messages of each sequence. A message that caused a crash must be among those. So the driver must commit its
+    deletions before that many handled messages pile up in the journal.
     """
 
     span: ReceivedSpan
@@ -212,7 +217,7 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
-# Each message counts as its payload plus this overhead, which limits a batch to 1024 messages.
+# This overhead is added to the size of each message. As a result, a batch holds at most 1024 messages.
 RECORD_BYTES: Final = 64
 # Messages are stored together in one journal row, up to this total size. A larger message gets its own row.
 SPAN_BYTES: Final = 16 * 1024
@@ -234,14 +239,14 @@ class OutboxState(enum.Enum):
     GONE = "gone"
 
 
-# Looked up once: reading an attribute of an enumeration costs 100 ns in CPython 3.11.
+# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
 WAITING = OutboxState.WAITING
 OUT = OutboxState.OUT
 GONE = OutboxState.GONE
 
 
 class OutboxEntry:
-    """A range of messages in the sender's journal. ``cost`` is its size in bytes, including the overhead."""
+    """A range of messages in the sender's journal. ``cost`` is the payload size plus ``RECORD_BYTES`` per message."""
 
     __slots__ = ("cost", "expires_at", "span", "state")
 
@@ -340,7 +345,10 @@ class ReceivingNode:
             yield SendDurableBatch(self.node_id, tuple(spans), tuple(afters))
 
     def _order(self) -> list[int]:
-        """The priorities that have messages, highest first; but every eighth batch begins with a lower one."""
+        """Return the priorities that have waiting messages, highest first.
+
+        For every eighth batch, a lower priority moves to the front, which prevents starvation.
+        """
         order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
         if len(order) > 1 and self._batches % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
             lower = order.pop(1 + self._batches // LOW_PRIORITY_EVERY % (len(order) - 1))
@@ -404,23 +412,23 @@ class ReceivingNode:
 
 
 class DurableSender:
-    """The sender's protocol: which messages of the journal to send to which node. Inputs return effects, in order.
+    """The state machine that sends durable messages. Its methods return effects, which must be carried out in order.
 
-    Each sequence (receiving agent, priority) is a queue. Its messages are sent to the node that has the agent, and are
-    deleted when that node has acknowledged that it stores them. Links are reliable, so there is no retransmission
-    timer. Messages are sent again only after the link was lost, or when the node reports a gap.
+    There is one queue for each receiving agent and priority. Messages are sent to the agent's node, and are deleted
+    when that node acknowledges that it has stored them. Links are reliable, so there is no retransmission timer.
+    Messages are sent again only after the link was lost, or when the node reports a gap.
 
     Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
-    From this number, the receiver can tell that nothing in between is missing. ``after`` is computed when the message
-    is sent, because a stored value would be wrong once the earlier message has expired.
+    The receiver uses this number to detect missing messages. ``after`` is computed when the message is sent, because a
+    stored value would be wrong once the earlier message has expired.
     """
 
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
         """Create a sender.
 
-        Some messages stay in the journal after their acknowledgement, so that they can be reassigned to another agent.
-        ``last_assigned(agent, priority)`` returns the number of the last such message, or 0. The next message is sent
-        with that number as its predecessor. A receiver that has lost the earlier messages then notices a gap.
+        The journal keeps some acknowledged messages, so that they can be reassigned to another agent.
+        ``last_assigned(agent, priority)`` returns the number of the last kept message, or 0. That number is sent with
+        the next message, so the receiver can detect whether it has lost any kept messages.
         """
         self._last_assigned = last_assigned
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
@@ -453,7 +461,7 @@ class DurableSender:
         return effects
 
     def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Add committed spans, each with the size of its payloads and its expiry. Numbers must ascend."""
+        """Queue committed messages for sending. ``spans`` has (range, payload bytes, expiry), in ascending order."""
         touched: dict[OutboundSequence, None] = {}
         for span, size, expires_at in spans:
             sequence = self._sequence(span.to_agent, span.priority)
@@ -468,7 +476,10 @@ class DurableSender:
         return self.advance(now, touched)
 
     def set_location(self, now: float, agent: int, node_id: str | None) -> tuple[SenderEffect, ...]:
-        """Set an agent's node, or None. Messages in flight stay with the old node until they are acked or lost."""
+        """Record which node hosts an agent. None means that the node is unknown.
+
+        Messages in flight are not redirected: the sender waits until they are acknowledged or lost.
+        """
         if self._locations.get(agent) == node_id:
             return ()
         if node_id is None:
@@ -478,7 +489,7 @@ class DurableSender:
         return self.advance(now, self._of_agent.get(agent, ()))
 
     def limit(self, now: float, agent: int, room: int | None) -> tuple[SenderEffect, ...]:
-        """Limit an agent's unacknowledged messages to about ``room`` per priority. None removes the limit."""
+        """Allow an agent about ``room`` unacknowledged messages per priority. None removes the limit."""
         if room is None:
             self._room.pop(agent, None)
         else:
@@ -517,9 +528,9 @@ class DurableSender:
         return (*_forget(spans, RemovalCause.ACKED), *self.advance(now, touched))
 
     def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
-        """Resend a sequence after number ``last``, because the node has reported a gap there.
+        """Resend the messages that follow number ``last``, because the node has reported them missing.
 
-        Raises ``ProtocolViolation``.
+        Raises ``ProtocolViolation`` if message ``last`` has not been sent yet.
         """
         sequence = self._answered(node_id, to_agent, priority, last)
         if sequence is None:
@@ -558,13 +569,13 @@ class DurableSender:
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
-        """Pause a sequence while its messages are renumbered, or resume it from its first stored message."""
+        """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
         sequence = self._sequence(to_agent, priority)
         sequence.is_paused = is_paused
         return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
-        """The spans of a sequence that no node has acknowledged, in order."""
+        """Yield the unacknowledged message ranges for an agent and priority, in order."""
         if (sequence := self.sequences.get((to_agent, priority))) is not None:
             yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
 
@@ -670,7 +681,7 @@ class DurableSender:
                 spans.append(entry.span)
 
     def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
-        """Requeue the sequence's unacknowledged spans. Returns the spans that have expired instead."""
+        """Requeue the sequence's unacknowledged message ranges. Expired ranges are dropped and returned."""
         expired = []
         node = sequence.node
         while sequence.out:
@@ -690,7 +701,10 @@ class DurableSender:
         return expired
 
     def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
-        """Drop expired messages, and send as many as possible. Call this after changing the given sequences."""
+        """Drop expired messages, and then send as many waiting messages as possible.
+
+        Call this after changing any sequences, and pass the changed sequences.
+        """
         effects = list(self._expire(now))
         nodes: dict[ReceivingNode, None] = {}
         for sequence in sequences:
@@ -728,7 +742,7 @@ class DurableSender:
             self._expiring -= 1
 
     def _expire(self, now: float) -> tuple[SenderEffect, ...]:
-        """Drop expired unsent messages. Sent messages may have arrived, so they expire only if they are requeued."""
+        """Drop expired messages that are waiting to be sent. Messages in flight stay, because they may have arrived."""
         expiries = self.expiries
         spans: list[SentSpan] = []
         while expiries and expiries[0][0] <= now:
@@ -764,7 +778,7 @@ class PendingSpan:
 
 
 class InboundSequence:
-    """The receiver's state for one ordered sequence: the messages of one sender's journal to one agent and priority."""
+    """The receiver's state for one sequence: an ordered stream of messages with the same sender, agent and priority."""
 
     __slots__ = (
         "accepted",
@@ -787,7 +801,7 @@ class InboundSequence:
     def __init__(self, key: SequenceKey, last: int, agent: ReceivingAgent) -> None:
         self.key = key
         self.agent = agent
-        # The sequence waits in this round-robin queue of its agent while it has messages to deliver.
+        # This is the agent's round-robin queue. The sequence joins the queue when there are messages to deliver.
         self.queue = agent.queue_of(key.priority)
         # ``last`` is the highest committed message number. ``accepted`` also includes the commits in progress, whose
         # last numbers are in ``in_flight``.
@@ -795,10 +809,10 @@ class InboundSequence:
         self.accepted = last
         self.in_flight: deque[int] = deque()
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
-        # This is the first message number of the latest span that was rejected because of the current gap.
+        # Messages that arrive after a gap are rejected. The most recently rejected range began at this number.
         self.gap_at = 0
-        # This is the value of ``last`` at the latest failed commit. If ``last`` has not advanced ``UNDO_WAIT_S`` later,
-        # the messages are still missing, and the sender is asked to resend them.
+        # When a commit fails, ``last`` is saved here. If ``last`` is still the same after ``UNDO_WAIT_S`` seconds, the
+        # receiver asks the sender to resend the uncommitted messages.
         self.undone_at = -1
         self.waiting: deque[PendingSpan] = deque()
         # This counts the message ranges in ``waiting`` that have expired and are not removed yet.
@@ -831,7 +845,7 @@ class InboundSequence:
 
 
 class ReceivingAgent:
-    """An agent's concurrency slots, and its queues of sequences that have messages, by priority."""
+    """The delivery state of one agent: its concurrency limit, and a queue of message sequences for each priority."""
 
     __slots__ = ("_by_priority", "_queues", "in_flight", "slots")
 
@@ -843,7 +857,7 @@ class ReceivingAgent:
         self._queues: list[OrderedDict[InboundSequence, None]] = []
 
     def queue_of(self, priority: int) -> OrderedDict[InboundSequence, None]:
-        """The queue in which sequences of this priority wait, round-robin."""
+        """Return the round-robin queue for this priority, and create it if necessary."""
         queue = self._by_priority.get(priority)
         if queue is None:
             queue = self._by_priority[priority] = OrderedDict()
@@ -878,30 +892,31 @@ ATTEMPTS: Final = 10
 RETRY: Final = Backoff(0.1, 60.0)
 # After a failed commit, its messages are requested again only after this delay, because the disk may be full.
 UNDO_WAIT_S: Final = 1.0
-# A message that is suspected of crashing a process has its last attempt in isolation: other suspect messages must wait.
-# That attempt may take hours, so a message with no recorded attempts stops waiting after this time.
+# While a message that is suspected of crashing a process runs its last attempt, other suspect messages must wait. The
+# attempt could take hours, so this constant limits the wait. The limit applies only to messages with no recorded
+# attempts.
 ISOLATION_S: Final = 5.0
-# A first delivery attempt is normally not written to the journal, so after a crash it is unknown which message was
-# being handled. A restarted node therefore writes each attempt before the handler starts, for this many messages at the
-# front of each sequence.
+# After a restart, this many messages at the front of each sequence are suspected of having crashed the process. Their
+# attempts are written to the journal before the handler starts. The node cannot tell exactly which message was running,
+# because first attempts are normally not recorded.
 COUNTED_AT_START: Final = 4096
 
 
 class DurableReceiver:
-    """The receiver's protocol: which messages are new, which a handler gets next, and which have failed too often.
+    """The state machine that receives durable messages. It drops duplicates, and schedules deliveries and retries.
 
-    Inputs return effects, which must be carried out in order.
+    Its methods return effects, which the caller must carry out in order.
 
     ``first_new`` checks each arriving message for duplicates and gaps. From then on, another copy of the message counts
-    as a duplicate. But the message is acknowledged and delivered only after it is committed to the journal. The driver
+    as a duplicate. But the message is acknowledged and delivered only after it is committed to the journal. The caller
     must commit a sequence's messages in their order of arrival, and stop at the first commit that fails.
 
-    Each sequence delivers one span at a time. The next span waits until every earlier message has succeeded or failed
-    permanently. A failed message is split off into its own span for the retry. So order is kept even when attempts
-    fail, and a retry delays only its own sequence.
+    Each sequence delivers one span (a range of messages) at a time. The next span waits until every earlier message has
+    succeeded or failed permanently. A failed message is split off into its own span for the retry. So order is kept
+    even when attempts fail, and a retry delays only its own sequence.
 
-    When a process dies, all messages that it was handling are **poison candidates**. A candidate has its last attempt
-    while no other candidate runs, so that it becomes a dead letter only if it has killed the process itself.
+    When a process dies, any message that it was handling may be the cause. These messages are **poison candidates**. A
+    candidate's last attempt runs without other candidates, so that a harmless message does not become a dead letter.
     """
 
     def __init__(self, random: random.Random, attempts: int = ATTEMPTS) -> None:
@@ -912,7 +927,7 @@ class DurableReceiver:
         self.sequences: dict[SequenceKey, InboundSequence] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
-        # These agents may be ready for another delivery, which ``settle`` checks.
+        # These agents may be ready for another delivery. ``settle`` checks each of them.
         self._touched: dict[ReceivingAgent, None] = {}
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
@@ -920,8 +935,8 @@ class DurableReceiver:
         # These sequences are delivering a message that may have crashed a process before. The value says whether this
         # is the message's last allowed attempt.
         self._candidates: dict[InboundSequence, bool] = {}
-        # These sequences are blocked because their next message is also suspected of crashing a process. They wait for
-        # the deliveries in ``_candidates`` to finish, so that another crash can be blamed on a single message.
+        # These sequences wait for the deliveries in ``_candidates`` to finish. Their next messages may have crashed a
+        # process too. Running such messages separately shows which one causes the crash.
         self._blocked: dict[InboundSequence, None] = {}
         self._isolated_until = 0.0
 
@@ -944,8 +959,8 @@ class DurableReceiver:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A message that has used all its attempts becomes a dead letter. But if the sender may have reassigned it
-            # to another node, keep it until the sender has been asked, or both nodes could make it a dead letter.
+            # A message with no attempts left becomes a dead letter. A reassignable message must first be checked with
+            # its sender: another node may have the message by now, and could create a second dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
                 continue
@@ -963,24 +978,26 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
-        """The next spans of a sequence, at most ``limit``."""
+        """Return up to ``limit`` message ranges from the front of a sequence's delivery queue."""
         return [pending.span for pending in islice(self.sequences[sequence].waiting, limit) if not pending.is_gone]
 
     def accepted(self, sequence: SequenceKey) -> int:
-        """The last number of the sequence that is stored or being stored."""
+        """Return the sequence's highest message number, including messages that are still being committed."""
         state = self.sequences.get(sequence)
         return state.accepted if state is not None else 0
 
     def last(self, sequence: SequenceKey) -> int:
-        """The last number of the sequence that is stored."""
+        """Return the sequence's highest committed message number."""
         state = self.sequences.get(sequence)
         return state.last if state is not None else 0
 
     def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
-        """Return the first new number among these consecutive messages, or ``last + 1`` if all are duplicates.
+        """Check the incoming messages ``first`` to ``last``, and return the number of the first new message.
 
-        None means that there is a gap before them, so none of them may be stored. After the commit of the new messages,
-        the driver must call ``stored``, or ``undo`` if it failed.
+        Returns ``last + 1`` if all are duplicates. ``after`` is the number of the preceding message. If that message is
+        missing, the result is None, and the caller must store nothing.
+
+        The caller commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
         """
         state = self.sequences.get(sequence)
         checked = state.accepted if state is not None else 0
@@ -1006,7 +1023,10 @@ class DurableReceiver:
         return new
 
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
-        """Build a batch's acknowledgements and gap reports from the results of ``first_new``, after the commit."""
+        """Return the acknowledgements and gap reports for a received batch. Call this after committing the batch.
+
+        ``checked`` has a pair (sequence, result of ``first_new``) for each message range in the batch.
+        """
         acked: dict[SequenceKey, None] = {}
         gaps: dict[SequenceKey, None] = {}
         for key, new in checked:
@@ -1025,7 +1045,7 @@ class DurableReceiver:
         return tuple(answers)
 
     def stored(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
-        """Accept messages that were found to be new and are now committed."""
+        """Queue new messages for delivery, once they have been committed to the journal."""
         for span in spans:
             state = self.sequences[span.sequence]
             if not state.in_flight or state.in_flight[0] != span.last:
@@ -1069,10 +1089,10 @@ class DurableReceiver:
         has_begun_next: bool = False,
         cause: RemovalCause = RemovalCause.HANDLED,
     ) -> tuple[ReceiverEffect, ...]:
-        """Finish the delivered messages up to number ``last``. ``cause`` says why, usually that they were handled.
+        """Delete the delivered messages up to number ``last``. ``cause`` is the reason for the deletion.
 
-        Pass ``has_begun_next`` if the handler has started on the next message. Otherwise, the remaining messages of the
-        span are requeued.
+        Set ``has_begun_next`` if the handler has started on the next message. Without that flag, the remaining messages
+        of ``span`` are requeued.
         """
         sequence, pending = self._delivered(span)
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
@@ -1147,9 +1167,11 @@ class DurableReceiver:
     ) -> tuple[ReceiverEffect, ...]:
         """Delete the messages that the sender has reassigned to other agents, and resume the sequence.
 
-        ``left`` lists the ranges of message numbers that are still assigned to this agent. Other messages up to
-        ``last`` are deleted. The exception is a span for which ``is_covered`` returns False: the sender has no record
-        of that span, and so cannot have reassigned it. A running handler is not interrupted.
+        A running handler is not interrupted. A message counts as reassigned if all of these are true:
+
+        - Its number is at most ``last``.
+        - Its number is outside ``left``, the ranges that are still assigned to this agent.
+        - ``is_covered`` returns True for its span, which means that the sender has a record of the span.
         """
         state = self.sequences.get(sequence)
         if state is None:
@@ -1179,8 +1201,10 @@ class DurableReceiver:
     def blocked_after(self, now: float, sequence: SequenceKey, for_s: float) -> int | None:
         """Return the message number after which a sequence is blocked, or None if it is not blocked.
 
-        A sequence is blocked by a retry delay of at least ``for_s``, or while it waits for another message that is
-        suspected of crashing processes.
+        A sequence is blocked in two cases:
+
+        - Its next retry is at least ``for_s`` seconds away.
+        - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
         """
         state = self.sequences.get(sequence)
         if state is None or state.out is not None:
@@ -1193,9 +1217,9 @@ class DurableReceiver:
         return head.span.last if state.retry_at is not None and state.retry_at >= now + for_s else None
 
     def shorten(self, span: ReceivedSpan, last: int) -> None:
-        """Cut off a span that is being delivered after message ``last``, and requeue the remaining messages.
+        """Make the current delivery stop at message number ``last``, and requeue the rest of ``span``.
 
-        Call ``suspend`` first, or the requeued messages would be delivered again.
+        Call ``suspend`` first, to keep the requeued messages from being delivered immediately.
         """
         sequence, pending = self._delivered(span)
         if last < pending.span.first:
@@ -1266,7 +1290,7 @@ class DurableReceiver:
         return effects
 
     def last_ended(self, sequence: SequenceKey) -> int:
-        """Return the highest number up to which no stored message of a sequence needs further delivery."""
+        """Return the message number up to which all messages of the sequence are finished."""
         state = self.sequences.get(sequence)
         if state is None:
             return 0
@@ -1350,15 +1374,15 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # Only this delivery may have to wait until its attempt is written to the journal. Set the flag, so that the
-            # rest of the span does not wait again if it is requeued.
+            # If some of these messages are requeued, their next delivery can start without first recording the attempt
+            # in the journal.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
-        """Admit a message that may have crashed a process, or block its sequence and return False.
+        """Try to start delivering a message that may have crashed a process. Return False if the message must wait.
 
-        Such a message has its last attempt in isolation, so that another crash can be attributed to it.
+        Such a message runs its last attempt without other suspect messages, so that a new crash has a clear cause.
         """
         is_last = 0 < pending.attempts == self._attempts - 1
         # Check whether another suspect message is running its last attempt. Such an attempt starts only while
@@ -1419,7 +1443,7 @@ class DurableReceiver:
         return sequence, pending
 
     def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
-        """End a sequence's current delivery, free its concurrency slot, and requeue the unfinished ``pending``."""
+        """End a sequence's current delivery, and free the concurrency slot. If ``pending`` is given, requeue it."""
         if sequence.out is not None:
             sequence.out.is_out = False
             sequence.out = None

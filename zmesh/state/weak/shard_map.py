@@ -30,12 +30,14 @@ ReplicasByShard = Sequence[tuple[str, ...]]
 class ShardMap:
     """Maps each shard to its replicas, the nodes that store it.
 
-    The map follows the placement epoch that all nodes agree on. Before the first epoch, it places the shards on the
-    nodes that the registry lists as up. While a shard moves, both its present and its previous replicas store it. If
-    all of those are down, fallback replicas accept its writes until one returns.
+    The map follows the current *epoch*: an agreed list of the nodes that store shards. Before the first epoch, the map
+    normally uses one live node per machine.
 
-    Without an epoch, earlier versions place the shards on all nodes instead of one per machine. Such a node can join at
-    any time, so the replicas that it expects keep their copies, as previous replicas.
+    While a shard moves, both its current and its previous replicas store it. If all of those nodes are down, other
+    nodes accept the shard's writes until a replica returns. These substitutes are the *fallback replicas*.
+
+    Before the first epoch, older zmesh versions spread the shards over all live nodes. An older node can join at any
+    time, and must find the data. So the replicas of that older layout keep their copies too, as previous replicas.
     """
 
     def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
@@ -45,7 +47,8 @@ class ShardMap:
         self._placement = Placement()
         self._previous_placement = Placement()
         self.epoch: Epoch | None = None
-        self.is_leaving = False  # A node that is leaving is not a fallback replica.
+        # This is true while this node is leaving the mesh. It then does not stand in for replicas that are down.
+        self.is_leaving = False
         # The following fields are computed by ``update``. ``previous_replicas`` is empty unless shards are moving.
         self.candidates: list[PlacementCandidate] = []
         self.chosen: tuple[PlacementCandidate, ...] = ()
@@ -57,10 +60,12 @@ class ShardMap:
     # -- nodes, as the registry lists them now -------------------------------------------------------------------------
 
     def find_candidates(self) -> list[PlacementCandidate]:
-        """The nodes that are up and may store shards, sorted by name.
+        """Return the live nodes that may store shards, sorted by name.
 
-        All replicas of a shard could vanish together if they were on ephemeral machines. So those are candidates only
-        while no other node is up, or while a node of an earlier version is: all nodes must compute the same placement.
+        Nodes on ephemeral machines are left out, because they could all vanish at once. They are included in two cases:
+
+        - No other eligible node is up.
+        - An eligible node runs an older version, which includes them. All nodes must compute the same placement.
         """
         records = sorted(self._eligible_records(), key=lambda record: record.node_id)
         # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
@@ -72,19 +77,22 @@ class ShardMap:
         return {record.node_id: record.machine for record in self._registry.records_up()}
 
     def choose(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
-        """Choose the nodes that store shards when no agreed placement applies. All nodes must make the same choice."""
+        """Choose the nodes that will store shards. Every node must compute the same result.
+
+        This normally picks one candidate per machine. If an eligible node runs an older version, it picks them all.
+        """
         return one_per_machine(candidates, self.machine_ids()) if self._all_place_by_machine() else tuple(candidates)
 
     def _all_place_by_machine(self) -> bool:
         return all(record.places_by_machine for record in self._eligible_records())
 
     def has_spare_nodes(self) -> bool:
-        """Whether an epoch would leave out some candidates, because they share a machine with others."""
+        """Whether some eligible nodes would get no shards, because they share a machine with another node."""
         candidates = self.find_candidates()
         return len(one_per_machine(candidates, self.machine_ids())) < len(candidates)
 
     def is_any_disk_up(self) -> bool:
-        """Whether a node is up that may store shards, and is not on an ephemeral machine."""
+        """Whether any live node on a permanent (not ephemeral) machine is allowed to store shards."""
         return not all(is_ephemeral(record.certificate) for record in self._eligible_records())
 
     def _eligible_records(self) -> list[NodeRecord]:
@@ -92,20 +100,23 @@ class ShardMap:
         return [each for each in records if not each.client and self._access_check.may_replicate(each.node_id)]
 
     def excluded_nodes(self) -> list[str]:
-        """The nodes that are up, and that the policy does not allow to store shards."""
+        """Return the live nodes that lack permission to store shards."""
         records = self._registry.records_up()
         return [record.node_id for record in records if not self._access_check.may_replicate(record.node_id)]
 
     def is_up(self, node_id: str) -> bool:
-        """Whether the registry lists a node as up. Silent nodes are not."""
+        """Whether the registry lists a node as up. An unresponsive node counts as down."""
         return any(record.node_id == node_id for record in self._registry.records_up())
 
     def may_answer(self, node_id: str) -> bool:
-        """Whether a replica is up, or is about to be replaced."""
+        """Whether a replica is up, or another node on the same machine is about to replace it."""
         return self.is_up(node_id) or node_id in self.replaceable_replicas()
 
     def replaceable_replicas(self) -> list[str]:
-        """If there are only two replicas, return each that is down while another node of its machine is up."""
+        """Return the dead replicas that can be replaced by a live node on the same machine.
+
+        This applies only when exactly two nodes store the shards. Otherwise the result is empty.
+        """
         replicas = (self.epoch.before or self.epoch.nodes) if self.epoch else ()
         if len(replicas) != MIN_NODES or not self._all_place_by_machine():
             return []
@@ -113,7 +124,7 @@ class ShardMap:
         return [node for node, _ in replicas if machine_of(node) in spares and not self.is_up(node)]
 
     def is_any_silent(self) -> bool:
-        """Whether a node other than a client is silent. It may return at any time."""
+        """Whether any node is unresponsive but still a member of the mesh. Clients are ignored."""
         return any(not node.is_client for node in self._registry.nodes(NodeStatus.INACTIVE))
 
     # -- replicas ------------------------------------------------------------------------------------------------------
@@ -123,7 +134,10 @@ class ShardMap:
         return self._placement.replicas(shard_of(key))
 
     def quorum_groups(self, number: int) -> list[tuple[str, ...]]:
-        """The replicas of a shard and, while it moves, its previous ones. A quorum needs a majority of each group."""
+        """Return [current replicas, previous replicas] for a shard. A quorum needs a majority of each group.
+
+        The second group is empty unless the shard is moving.
+        """
         previous: tuple[str, ...] = ()
         if self.epoch and self.epoch.before:
             previous = Placement(self.epoch.before).replicas(number)
@@ -135,7 +149,10 @@ class ShardMap:
         return list(zip(self._placement.all_replicas(), previous.all_replicas(), strict=True))
 
     def replicas_blocking_move(self) -> list[str]:
-        """Return the previous replicas that are down, for each shard that has lost a majority of them."""
+        """Return the nodes that are down and so prevent shards from moving to new replicas.
+
+        A shard cannot move while a majority of its previous replicas is down.
+        """
         if self.epoch is None:
             return []
         up = {record.node_id for record in self._registry.records_up()}
@@ -147,25 +164,25 @@ class ShardMap:
         return sorted(blocking)
 
     def is_alone(self, number: int) -> bool:
-        """Whether none of the other nodes that store shard ``number`` is up."""
+        """Whether all other nodes that store shard ``number`` are down."""
         replicas = self._present_and_previous[number] if self._present_and_previous else ()
         others = (*replicas, *self.fallback_replicas.get(number, ()))
         return not any(node != self._own and self.is_up(node) for node in others)
 
     def storing_candidates(self) -> list[PlacementCandidate]:
-        """The candidates that store at least one shard, and so may receive this node's writes."""
+        """Return the live nodes that store at least one shard."""
         storing = set(chain(*self._present_and_previous, *self.fallback_replicas.values()))
         return [candidate for candidate in self.candidates if candidate.node in storing]
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def set_epoch(self, epoch: Epoch) -> None:
-        """Adopt a new epoch. Call ``update`` with ``force`` afterwards."""
+        """Adopt ``epoch``, a new list of the nodes that store shards. Call ``update(force=True)`` afterwards."""
         self.epoch = epoch
         self._placement.move_to(epoch.nodes)
 
     def update(self, *, force: bool = False) -> bool:
-        """Compute the map again if the candidates have changed. Returns whether it was computed."""
+        """Recompute the map if the available nodes have changed, or if ``force`` is set. Return True if recomputed."""
         candidates = self.find_candidates()
         chosen = self.choose(candidates)
         if not force and (candidates, chosen) == (self.candidates, self.chosen):
@@ -188,7 +205,7 @@ class ShardMap:
         return True
 
     def choose_fallback_replicas(self, candidates: Sequence[PlacementCandidate]) -> dict[int, tuple[str, ...]]:
-        """For each shard whose replicas are all down, the candidates that take it over."""
+        """Choose substitute nodes for each shard whose replicas are all down. Returns the nodes by shard number."""
         up = {candidate.node for candidate in candidates}
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]

@@ -1,8 +1,10 @@
-"""Stores the exception of an operation, and rebuilds it on replay so that the job handles it as it did before.
+"""Records the exception of a job's operation, and rebuilds the exception when the job is replayed.
 
-The exception is rebuilt without calling its constructor. Its arguments and attributes are restored with their original
-types where possible. Any other value becomes a ``Placeholder``, which blocks the job if the job's code uses it. The job
-is also blocked if the exception's class cannot be found.
+The exception is rebuilt without calling its constructor. Its arguments and attributes keep their original types. A
+value that cannot be restored becomes a ``Placeholder``.
+
+If the job's code uses a placeholder, the replay cannot continue, and the job is marked as *blocked*. The same happens
+if the exception's class cannot be found.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 MAX_TEXT_CHARS: Final = 4096
 # An exception's argument or attribute is recorded only up to this size.
 MAX_VALUE_BYTES: Final = 16 * 1024
-# An exception that is larger in total is recorded without its values and causes.
+# If a serialized exception exceeds this size, its argument values, attribute values and causes are left out.
 MAX_ERROR_BYTES: Final = 256 * 1024
 # Causes, group members and other nested exceptions are recorded to this depth.
 MAX_DEPTH: Final = 4
@@ -37,10 +39,11 @@ MAX_DEPTH: Final = 4
 MAX_ARGS: Final = 64
 # A Python traceback shows this many members of an exception group.
 MAX_PRINTED_MEMBERS: Final = 15
-# If a value cannot be recorded, its attribute names are still stored, unless it has more than this many.
+# The attribute names of an unserializable value are recorded only if there are at most this many.
 MAX_NAMES: Final = 256
 
-# Calling one of these special methods counts as using a ``Placeholder``. They bypass ``__getattribute__``.
+# ``Placeholder`` defines these special methods in order to detect when it is used. Its ``__getattribute__`` is not
+# enough, because Python looks up special methods directly on the class.
 _OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
 _USES: Final = (
     *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
@@ -55,8 +58,8 @@ class RecordedPart(msgspec.Struct, array_like=True):
 
     snapshot: bytes | None = None
     error: RecordedError | None = None  # This is set if the value is itself an exception.
-    # For a value that cannot be recorded, these hold its ``str`` and ``repr``, and its attribute names if all are
-    # known.
+    # These fields describe a value that cannot be serialized. ``texts`` is its ``str`` and ``repr``. ``names`` lists
+    # its attributes, or is None if the list would be incomplete.
     texts: tuple[str, str] | None = None
     names: list[str] | None = None
 
@@ -75,7 +78,7 @@ class RecordedError(msgspec.Struct, array_like=True):
 
 
 class UnrecordedValue(TypeError):
-    """A job has used a part of a replayed exception that could not be recorded (see ``Placeholder``)."""
+    """Raised when a replayed job uses an exception argument or attribute whose value could not be recorded."""
 
 
 class Placeholder:
@@ -88,9 +91,10 @@ class Placeholder:
         self._on_use = on_use
 
     def __getattribute__(self, name: str) -> NoReturn:
-        """Report attribute access, including ``isinstance``, as a use of the unrecorded value.
+        """Call ``on_use`` when code reads an attribute. ``isinstance`` counts too, because it reads ``__class__``.
 
-        Attributes that the original value lacked only raise ``AttributeError``, because tracebacks probe for them.
+        If the original value had no such attribute, raise ``AttributeError`` instead. Traceback formatters probe for
+        optional attributes, and that must not count as a use.
         """
         names = _part_of(self).names
         if name.startswith("__"):
@@ -179,7 +183,8 @@ def _add_frames(recorded: RecordedError, error: BaseException) -> None:
 def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
     """Yield the exception's attributes and notes, as (name, value).
 
-    A replay may not find a class that is defined in a function, so its class attributes are included, as ".name".
+    If the exception's class is defined inside a function, a replay might fail to find the class. In that case the class
+    attributes are yielded too, with a dot before each name.
     """
     for kind in type(error).__mro__:
         for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
@@ -215,7 +220,10 @@ def _part_of(placeholder: Placeholder) -> RecordedPart:
 
 
 def _snapshots(hint: Any) -> Snapshots:
-    """The serializer for an attribute. Its annotation ``hint`` helps to find classes that are defined in a function."""
+    """Return a serializer for values with the type annotation ``hint``.
+
+    The annotation lets the serializer find classes that are defined inside a function.
+    """
     kind = reader_of(Any).type
     with suppress(Mismatch):
         kind = reader_of(hint).type
@@ -224,7 +232,7 @@ def _snapshots(hint: Any) -> Snapshots:
 
 
 def _validation_error_class() -> Any:
-    """Pydantic's ``ValidationError``, which has no ordinary constructor; ``NoneType`` if pydantic is not loaded."""
+    """Return pydantic's ``ValidationError`` class, or ``NoneType`` if pydantic is not loaded."""
     return getattr(sys.modules.get("pydantic_core"), "ValidationError", type(None))
 
 
@@ -232,12 +240,13 @@ def _validation_error_class() -> Any:
 
 
 class _Rebuilder:
-    """Rebuilds one exception, with its members and causes."""
+    """Rebuilds a recorded exception, including its causes and any other nested exceptions."""
 
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing
-        # This is set once the exception is rebuilt. Until then, using a placeholder does not block the job.
+        # This is None until ``rebuild`` finishes. While it is None, using a ``Placeholder`` does not call
+        # ``on_missing``.
         self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:
@@ -278,7 +287,7 @@ class _Rebuilder:
                 )
             if kind is not None and not any(issubclass(base, kind) for base in bases):
                 bases.append(kind)
-        # A class from an extension module may not allow subclasses.
+        # Some classes from extension modules cannot be subclassed.
         with suppress(TypeError):
             return placeholder_class(classes[0], tuple(bases))
         return placeholder_class(classes[0], (Exception,))
@@ -304,7 +313,8 @@ class _Rebuilder:
         return error
 
     def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
-        with suppress(Mismatch, TypeError):  # The value's class may not be loaded.
+        # Restoring the value fails if its class is not loaded.
+        with suppress(Mismatch, TypeError):
             if part.error is not None:
                 return self._exception(part.error)
             if part.snapshot is not None:

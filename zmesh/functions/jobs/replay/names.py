@@ -15,7 +15,7 @@ POSITION_BYTES: Final = 4
 
 
 def child_identity(function: str, arguments: bytes) -> bytes:
-    """The bytes from which a job derives a child's id, so that it finds the same child when it resumes."""
+    """Return the bytes that determine a child job's id. A resumed parent gets the same bytes, and so the same child."""
     return write_in_order(("spawn", function, arguments if is_json(arguments) else read_untyped(arguments)))
 
 
@@ -39,18 +39,22 @@ class CallOrigin(NamedTuple):
 
     # This is the ``ScopeTask.path`` of the calling task, an id that is the same in every attempt.
     task: bytes = b""
-    # This hashes the arguments of a step with an explicit id. It is empty for other operations.
+    # If the user gave the step an explicit id, this is a hash of the step's arguments. Otherwise it is empty.
     arguments: bytes = b""
     # This counts how often the same task has made this call before.
     ordinal: int = 0
 
 
 class Names:
-    """Generates the names under which the operations of one scope (a job or a step) are recorded.
+    """Generates the names that identify operations in a job's history. The names are the same in every attempt.
 
-    A name hashes the scope's key, the operation's *identity* (such as a step's function and arguments), and the number
-    of earlier operations with that identity. So names are the same in every attempt, whatever else the code does in
-    between. Each scope has its own counters, because a replay skips a recorded step with all its nested operations.
+    A name is a hash of three things:
+
+    - ``key``, which identifies the enclosing job or step
+    - the operation's *identity*, such as a step's function and arguments
+    - the number of earlier operations with the same identity
+
+    Each step counts its nested operations separately, because a replay skips them once the step has been recorded.
     """
 
     __slots__ = ("_key", "_occurrences", "_unused")
@@ -76,10 +80,10 @@ class Names:
         return name_of(digest, occurrence)
 
     def give_back(self, name: Name) -> None:
-        """Release the name of a failed or abandoned step, so that the next identical step reuses it.
+        """Release the name of a failed or abandoned step, so that the next identical step reuses the name.
 
-        All tries of a retry loop thus have one name. If the whole job is retried and the recorded errors are dropped,
-        the loop's first try finds the result of the try that succeeded, and the step does not run again.
+        All tries in a retry loop therefore share one name. This matters when the whole job is retried, which deletes
+        the recorded errors. The loop then finds the recorded success immediately, and does not run the step again.
         """
         self._unused.setdefault(name.digest, deque()).append(name._replace(tries=name.tries + 1))
 
@@ -89,15 +93,16 @@ class _Retry(NamedTuple):
 
     name: Name
     origin: CallOrigin
-    # The enclosing job or step had created this many tasks when the step failed.
+    # At the time of the failure, the enclosing job or parent step had created this many tasks.
     tasks: int
 
 
 class Namesakes:
-    """Assigns history names to identical operations, such as the same step called by several tasks.
+    """Names identical operations in a job's history, such as the same step called by several tasks.
 
-    The tasks may make their calls in a different order in each attempt. So a new call gets the next free number, and
-    its ``CallOrigin`` is recorded. A replay gives the name to the call with that origin, or else to the ``best_match``.
+    The tasks may run in a different order in each attempt, so the order of the calls cannot identify them. Instead, the
+    history stores each call's name with its ``CallOrigin``. On replay, the call with the same origin gets that name. If
+    no call has that origin, ``best_match`` picks one.
     """
 
     __slots__ = (
@@ -115,9 +120,9 @@ class Namesakes:
     )
 
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
-        # This is true if more than one task makes this call.
+        # This is true if more than one task calls the operation that ``digest`` identifies.
         self.is_shared = False
-        # This is true once a replayed call had the same arguments as in the history, so they do not vary by attempt.
+        # This becomes true when a replayed call has the same arguments as in the job's history.
         self.is_stable = False
         # This is true if the last replayed call came from the same task as in the history, but with different
         # arguments. The arguments then probably contain something that varies by attempt, such as a timestamp.
@@ -127,9 +132,9 @@ class Namesakes:
         self._first_task: bytes | None = None
         self._retries: list[_Retry] = []
         self._recorded: dict[Name, CallOrigin] = {}
-        # This maps each task's path to its recorded names that no call has taken in this attempt.
+        # These are the names of the calls in the job's history that have not been replayed yet, by task id.
         self._unclaimed: dict[bytes, deque[Name]] = {}
-        # This maps (task path, number of the call within that task) to the recorded name.
+        # This indexes the names of the calls in the job's history, by (task id, call number within the task).
         self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
@@ -153,7 +158,10 @@ class Namesakes:
         return CallOrigin(task, arguments, ordinal)
 
     def take(self, origin: CallOrigin, task_number: int) -> Name | None:
-        """The name for a call, or None while it is unclear whether the call is a recorded one."""
+        """Return the name that identifies a call in the job's history.
+
+        Returns None if it is not yet clear whether the call is new or repeats a call from an earlier attempt.
+        """
         self._note_task(origin.task)
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
@@ -166,19 +174,21 @@ class Namesakes:
             if origin.task == retry.origin.task or is_next_task:
                 self._retries.remove(retry)
                 return retry.name
-        # Fall back to the task's first unused name. A retried job skips its failed tries, so the task's calls may be
-        # numbered differently than in the history. Do not fall back if this call is unrecorded and the name belongs to
-        # a later call. This call was then interrupted, and must run again instead of getting the later call's result.
+        # There is no exact match, so try this task's first unmatched call in the history. Call numbers can shift,
+        # because a retried job skips its failed tries.
+        #
+        # The condition excludes a call that was interrupted before it could be recorded. Such a call must run again,
+        # instead of getting the result of a later call.
         if own and (recorded is not None or self._recorded[own[0]].ordinal < origin.ordinal):
             return self._claim_if_certain(own[0], origin)
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
-        """Give a recorded name to the call ``origin``, or return None if the name may belong to another task's call."""
+        """Match the call ``origin`` to the history entry ``name``. Return the name, or None if the match is unsure."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
-            # The arguments seem to vary by attempt, so accept the name unless they belong to another recorded call.
-            # Returning None would leave the match to the driver, which may wait for seconds first.
+            # The arguments seem to change with each attempt, so tolerate the mismatch. That avoids a wait of up to
+            # several seconds for a better match. But refuse if another call in the history has exactly these arguments.
             is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
@@ -190,7 +200,7 @@ class Namesakes:
                 return name
 
     def take_next(self) -> Name:
-        """Take the name with the lowest occurrence number that is still free, whichever task recorded it."""
+        """Return the next unused name in numerical order, even if the job's history assigns it to another task."""
         unclaimed = self.unclaimed()
         while True:
             self._occurrence += 1
@@ -231,7 +241,7 @@ class Namesakes:
 
 
 def best_match(recorded: CallOrigin, origins: Sequence[CallOrigin]) -> CallOrigin | None:
-    """Pick the call in ``origins`` that best matches a recorded call. Returns None unless one task fits best.
+    """Return the call in ``origins`` that best matches a recorded call, or None if there is no clear winner.
 
     A call from the same task is best, then one from the same position in the task tree, and then any other.
     """
