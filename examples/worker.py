@@ -33,7 +33,7 @@ async def work() -> None:
 
 
 async def ask(text: str) -> None:
-    """Wait for a worker and ask it."""
+    """Wait for a worker to appear, and ask it to count the words in ``text``."""
     async with zmesh.AgentNetwork() as network:
         agent = await network.register_agent(os.getpid())
         async for _ in network.registry.watch():  # The watch first reports the existing nodes and agents.

@@ -134,7 +134,7 @@ class MajordomoWorker(_MajordomoWorker, BlockingWorkerHandle):
 
 @exported_from("zmesh.patterns")
 class AsyncMajordomoWorker(_MajordomoWorker, AsyncWorkerHandle):
-    """``MajordomoWorker`` for asyncio: ``await worker.serve(handle)``, with a coroutine function."""
+    """``MajordomoWorker`` for asyncio. Call ``await worker.serve(handle)``, where ``handle`` is an async function."""
 
 
 class _MajordomoClient(Handle[list[bytes]]):
@@ -248,9 +248,10 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
     _requesting_task: asyncio.Task[Any] | None = None
 
     async def request(self, service: str | bytes, *frames: Any) -> Body:
-        """Send an idempotent request to ``service``, and return the reply's frames or, with a codec, its value.
+        """Send an idempotent request to ``service``, and return the reply.
 
-        Raises ``RequestTimeout`` or ``HandlerFailed``. The timeout starts when earlier calls have finished.
+        The reply is a list of frames, or one value if the client has a codec. Concurrent calls are queued, and time in
+        the queue does not count towards the timeout. Raises ``RequestTimeout`` or ``HandlerFailed``.
         """
         name = encode_service(service)
         codec = self._codec_for(name)
@@ -449,7 +450,7 @@ class MajordomoBrokerMachine(QueueMachine):
         return [effect for queue in self._versions.values() for effect in queue.handle_timeout(now)]
 
     def next_deadline(self) -> float | None:
-        # Both versions' heartbeats are due at the same time.
+        # The queues of both protocol versions send their heartbeats at the same time, so ask only one queue.
         return self._versions[1].next_deadline()
 
     def statistics(self) -> QueueStatistics:
@@ -467,10 +468,10 @@ MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024
 
 
 class MajordomoClientMachine(LazyPirateMachine):
-    """A Lazy Pirate client for named services. It delivers each part of a reply, and then ``[]`` to mark the end.
+    """The client's state machine. It delivers each part of a reply, and then ``[]`` to mark the end.
 
-    The protocol has no request ids. A late reply still cannot be mistaken for the reply to the next request: the broker
-    answers each request once, and this client closes its connection when it gives up on a request.
+    The protocol has no request ids. So the client closes its connection whenever it gives up on a request. Otherwise, a
+    late reply could be mistaken for the reply to the next request.
     """
 
     def __init__(self, version: int, *, timeout_s: float, tries: int) -> None:
@@ -503,7 +504,7 @@ class MajordomoClientMachine(LazyPirateMachine):
         return MAX_UNREAD_PARTS_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[list[bytes]]]:
-        """Fail the request after the driver has dropped parts of its reply, which the protocol cannot retransmit."""
+        """Fail the current request, because the receive buffer has overflowed and parts of the reply are lost."""
         if self.state is LazyPirateState.IDLE:
             return []
         error = UsageError(

@@ -49,8 +49,8 @@ elif _sys.platform == "win32":
 
     _refuse_other_modules()
 else:
-    # This maps modules to the public names that clients use. These names, and the exceptions, are imported directly
-    # from their modules, because importing ``zmesh.api`` would load all the code of a node.
+    # This table lists the public names that clients need, by module. ``__getattr__`` imports these names directly,
+    # because importing them through ``zmesh.api`` would load the whole node implementation.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
         "zmesh.base.model": "AgentMessage AgentNode Capability Choice ConsistencyLevel DistributedState Encoding "
@@ -83,7 +83,7 @@ else:
     }
 
     def __getattr__(name: str) -> object:
-        """Import the library when one of its names is first used, because ``zmesh.patterns`` does not need it."""
+        """Import a public name on first use, so that ``import zmesh.patterns`` does not load the whole library."""
         # Tools probe every module for dunder names, which must not trigger the import.
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")

@@ -11,7 +11,7 @@ from zmesh.patterns import AsyncNumberedPublisher, AsyncNumberedSubscriber, Miss
 
 
 async def main() -> None:
-    """Publish, and only then subscribe."""
+    """Publish twenty messages, and then start a subscriber that asks for all of them."""
     async with AsyncNumberedPublisher("tcp://127.0.0.1:5581", kept_bytes=1000) as publisher:
         for number in range(20):
             publisher.publish(b"news", b"message %d" % number)

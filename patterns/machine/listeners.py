@@ -27,20 +27,20 @@ MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 # -- ipc addresses -----------------------------------------------------------------------------------------------------
 
 
-# This maps each socket file that this process has created to its ZeroMQ socket, so that a closed socket's path can be
-# reused at once. A test connection would be misleading: ZeroMQ closes sockets in the background, so a socket that was
-# just closed may still accept connections.
+# This maps each socket file that this process has created to its ZeroMQ socket. ``_has_listener`` uses it to see
+# whether the socket is closed. Connecting to the file would not show that reliably, because ZeroMQ closes sockets in
+# the background.
 _own_files: Final[dict[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = {}
 _lock = threading.Lock()
 
 
 @contextlib.contextmanager
 def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
-    """Check that an ipc ``endpoint`` is free, and lock its directory while the ``with`` block binds it.
+    """Check that an ipc ``endpoint`` is free, and lock its directory while the ``with`` block binds the socket.
 
-    When it binds, libzmq deletes whatever is at the path. That is safe only for a dead server's socket file, or for an
-    empty placeholder such as ``tempfile`` creates. Raises ``AddressInUse`` if a server is listening at the path, and
-    ``ConfigurationError`` for any other file.
+    The check is needed because libzmq deletes any existing file at the path. Only a stale socket file or an empty file
+    is safe to delete. Raises ``AddressInUse`` if a server is listening at the path. Raises ``ConfigurationError`` if
+    the path holds anything else that must not be deleted.
     """
     path = endpoint.removeprefix(IPC)
     if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not hasattr(socket, "AF_UNIX"):
@@ -57,13 +57,13 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
 
 
 def _identity(status: os.stat_result) -> tuple[int, int, int]:
-    # The modification time is included because file systems reuse inode numbers.
+    # An inode number alone does not identify a file, because file systems reuse those numbers.
     return status.st_dev, status.st_ino, status.st_mtime_ns
 
 
 @contextlib.contextmanager
 def _directory_lock(directory: str) -> Iterator[None]:
-    """Lock a directory, so that two servers cannot both find a path free. If locking fails, continue unlocked."""
+    """Lock a directory, so that two servers cannot bind the same path at once. If locking fails, continue anyway."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(ImportError, OSError):
             import fcntl
@@ -82,7 +82,7 @@ def _directory_lock(directory: str) -> Iterator[None]:
 
 
 def _unlock(descriptor: int) -> None:
-    """Unlock explicitly, because a forked child's copy of the descriptor would keep the lock after a close."""
+    """Release the file lock. Closing the descriptor is not enough, because a forked child may have a copy of it."""
     import fcntl
 
     with contextlib.suppress(OSError):
@@ -129,10 +129,10 @@ def register_listener(listener: zmq.Socket[Any]) -> None:
 
 
 def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) -> None:
-    """Shut down the connections from these addresses to the context's registered listeners. Any thread may call this.
+    """Disconnect the clients at ``addresses`` from the context's authenticating sockets. This is thread-safe.
 
-    ZeroMQ tells an authenticator a client's address, but not its connection. So other clients at the same address are
-    disconnected too, as are all clients of an ipc endpoint. They reconnect and are authenticated again.
+    ZeroMQ does not reveal which connection belongs to which client, so every client at those addresses is disconnected.
+    All ipc clients are disconnected too. The clients then reconnect and are authenticated again.
     """
     with _lock:
         listeners = list(_authenticating.items())

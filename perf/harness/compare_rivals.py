@@ -1,7 +1,8 @@
-"""Adapters for the other libraries in ``perf/compare.py``, and the child processes that use the adapters.
+"""Adapters and child processes for the libraries that ``perf/compare.py`` compares with zmesh.
 
-``job.pattern`` names the library. If the library needs a server, all processes connect to it. Otherwise, one process
-listens and reports its address. The results have the same keys as in ``harness.baselines`` and ``harness.mesh``.
+Each process gets its settings as a ``Job``, whose ``pattern`` field names the library. If the library needs a server,
+all processes connect to that server. Otherwise, one process listens and reports its address. Results have the same
+format as those of ``harness.baselines`` and ``harness.mesh``.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ Take = Callable[[int], None]
 
 
 def library(package: str, module: str) -> Any:
-    """Import a module of another library from its download directory."""
+    """Import ``module`` from the directory into which ``package`` was downloaded."""
     directory = str(SERVERS / package)
     if directory not in sys.path:
         # Appending lets the project's own version of a shared dependency take precedence.
@@ -55,16 +56,15 @@ def new_address(job: Job) -> str:
 
 
 class Adapter(ABC):
-    """One process's connection through another messaging library.
+    """A common interface to the messaging libraries that are compared with zmesh.
 
-    ``job.address`` is the port or Unix socket path of the server or the peer. If it is empty, this process listens.
-    ``job.server_key`` is the file with the TLS certificate and key. An adapter has a single endpoint, so its traffic
-    cannot use the wrong transport.
+    ``job.address`` is the port or Unix socket path to connect to. If the address is empty, the adapter listens instead.
+    ``job.server_key`` is the file with the TLS certificate and key.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.address = job.address  # announced to the other process
+        self.address = job.address
 
     @abstractmethod
     async def open(self) -> None:
@@ -120,7 +120,8 @@ class Grpc(Adapter):
         os.environ["GRPC_VERBOSITY"] = "ERROR"
         self._grpc = library("grpcio", "grpc")
         self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
-        self._streams: list[Any] = []  # a client's own stream, or a server's stream for each client
+        # A client has one stream. A server has one stream per client.
+        self._streams: list[Any] = []
         self._reading: list[asyncio.Future[None]] = []
         self._opened = asyncio.Event()
         self._closed = asyncio.Event()
@@ -244,7 +245,7 @@ UNLIMITED = 0
 
 
 class Nats(Adapter):
-    """Uses ``publish`` with a callback subscription, and ``request`` with ``respond``."""
+    """Sends one-way messages with NATS publish/subscribe, and requests with NATS request/reply."""
 
     async def open(self) -> None:
         options: dict[str, Any] = {"tls": client_tls_context(self.job.server_key)} if self.job.server_key else {}
@@ -299,8 +300,8 @@ QUEUE = 8192
 class Pynng(Adapter):
     """Uses pynng's blocking calls, which are faster than its asynchronous calls.
 
-    Concurrent requests are pipelined on a Pair0 socket, because a Req0 context for each of 1,000 tasks takes many times
-    as much CPU time.
+    Concurrent requests are pipelined on one Pair0 socket. Giving each task its own Req0 context would use far more CPU
+    time.
     """
 
     def __init__(self, job: Job) -> None:
@@ -377,8 +378,8 @@ class Pynng(Adapter):
 
 # -- Redis: publish and subscribe through a redis-server, with pipelines -----------------------------------------------
 
-# Redis has no request-reply pattern, so requests are published to one channel and replies to another. With concurrent
-# requests, each process sends its accumulated messages in one pipeline.
+# Redis has no request-reply pattern, so this adapter uses one channel for requests and another for replies. Concurrent
+# requests are batched into pipelines, and so are their replies.
 
 PIPELINE_BYTES = 64 * 1024
 PIPELINE_MESSAGES = 500
@@ -470,10 +471,12 @@ class Redis(Adapter):
 
 
 class Zenoh(Adapter):
-    """Uses ``Publisher.put``, configured to block instead of dropping messages, callbacks, and ``Querier.get``.
+    """Sends messages with ``Publisher.put``, and requests with ``Querier.get``.
+
+    The publisher is configured to block instead of dropping messages.
 
     By default, Zenoh passes messages of 3 KiB or more through shared memory, which bypasses the network and encryption.
-    Shared memory is therefore enabled only with a Unix socket, as in zmesh.
+    To match zmesh, this adapter enables shared memory only for Unix sockets.
     """
 
     def __init__(self, job: Job) -> None:
@@ -562,7 +565,7 @@ Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def side(main: Side) -> Role:
-    """Wrap ``main`` as the entry point of a child process, which opens an ``Adapter`` and passes it to ``main``."""
+    """Turn ``main`` into the entry point of a child process. The wrapper passes an open ``Adapter`` to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -607,7 +610,7 @@ class Count:
             self._last_ns = time.monotonic_ns()
 
     async def report(self) -> None:
-        """Wait for the last message or for a timeout, and report the count and the times to the script."""
+        """Wait until all messages have arrived or the traffic stops. Then send the results to the parent process."""
         before, last_ns = -1, time.monotonic_ns()
         while not self._last_ns and (not before or time.monotonic_ns() - last_ns < QUIET_S * 1e9):
             if self._received != before:

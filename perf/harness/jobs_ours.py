@@ -97,7 +97,7 @@ rate_limited = define_task("rate_limited", rate_limit=f"{SLOW_RATE}/second")
 
 
 class Commands:
-    """The commands that the script can send to a node. Each method takes strings, and returns its reply."""
+    """The commands that ``perf/jobs.py`` can send to a node. Each method takes strings, and returns the reply."""
 
     def __init__(self, network: zmesh.AgentNetwork) -> None:
         self._network = network
@@ -128,7 +128,7 @@ class Commands:
         }
 
     async def count_failed_claims(self) -> None:
-        """Count failed attempts to claim a job. This patches ``ClaimRequest``, because no public statistic has them."""
+        """Patch ``ClaimRequest`` to count failed attempts to claim a job. The public API has no such counter."""
         write = ClaimRequest.write
 
         async def write_and_count(request: ClaimRequest) -> Any:
@@ -222,7 +222,7 @@ class Commands:
 
     async def drain(self) -> None:
         """Wait for the last queued job. A single worker takes jobs in order, so the queue is then empty."""
-        # This polls, because a watch would be notified about every job.
+        # Poll instead of watching the store, because a watch would also receive the updates of all other jobs.
         while not (await self._last.status()).has_ended:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 

@@ -1,6 +1,6 @@
-"""Servers and ports for measurements and tests.
+"""Downloads third-party servers, such as etcd, and reserves ports for benchmarks and tests.
 
-Servers are unpacked below build/ and not installed. ``python perf/harness/servers.py`` fetches what the tests need.
+The servers are unpacked into ``build/``. Run this file to download the servers that the tests need.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _kept: list[socket.socket] = []
 def free_port(count: int = 1) -> int:
     """Reserve ``count`` consecutive TCP ports on 127.0.0.1 until ``release_ports``, and return the first.
 
-    An unreserved port could be given to a new connection before the program listens on it. The reserving sockets are
-    bound but never listen, so a program that sets SO_REUSEADDR, as libzmq and Go do, can still bind these ports.
+    Each port is held by a socket that is bound but never listens. This keeps the OS from using the port for an outgoing
+    connection. A server can still bind the port if it sets SO_REUSEADDR, as libzmq and Go do.
     """
     while True:
         block = [socket.socket()]
@@ -45,7 +45,7 @@ def free_port(count: int = 1) -> int:
 
 
 def node_port() -> int:
-    """Reserve ten ports for a node: its four main ports, and room for its pairing and TLS ports."""
+    """Reserve enough consecutive ports for all of a node's sockets, and return the first port."""
     return free_port(10)
 
 

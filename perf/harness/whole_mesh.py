@@ -1,7 +1,7 @@
-"""The mesh of ``whole_nodes.py``, in which each node is an ``AgentNetwork`` with its own keys and one agent.
+"""Runs the mesh for the ``whole_nodes.py`` benchmark. Each node is an ``AgentNetwork`` with its own keys and one agent.
 
-The processes are forked from the script, so they have already imported zmesh. Each runs its nodes on one event loop,
-and executes the script's commands. A command is a coroutine function that takes the process's ``Host``.
+The benchmark imports zmesh and then forks child processes. Each child runs its nodes on one event loop, and executes
+commands from the parent. A command is a coroutine function that takes the child's ``Host`` object.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ from zmesh.node.real_environment import take_identity
 from zmesh.state.lazy_start import load_state
 
 TIMEOUT_S: Final = 600.0  # timeout of one command
-ENROLLED_AT_ONCE: Final = 4  # processes that obtain their nodes' certificates concurrently
+# This many processes request certificates for their nodes at the same time.
+ENROLLED_AT_ONCE: Final = 4
 HEARD: Final = b"to all"
 
 Command = Callable[..., Awaitable[Any]]
 
 
 class Host:
-    """The nodes of one process, by number. Node ``n`` has the agent ``n + 1``, and node 0 has founded the mesh."""
+    """The nodes that run in one process, keyed by node number. Node ``n`` runs one agent, whose id is ``n + 1``."""
 
     def __init__(self, numbers: Sequence[int], home: Path, settings: Mapping[str, Any]) -> None:
         self.configs = {
@@ -107,7 +108,8 @@ class WholeMesh:
                 gc.set_threshold(100_000)
             zmesh.run(_serve(theirs, numbers, home, settings))
         except EOFError:
-            pass  # the script has ended
+            # The parent process has exited.
+            pass
         except BaseException:  # noqa: BLE001 - a forked process must not return into the script
             traceback.print_exc()
         finally:

@@ -1,15 +1,13 @@
-"""The open requests of a node: their answers, deadlines, progress reports and items.
+"""Tracks a node's outgoing requests until they are answered or time out.
 
-Each open request is stored only in the outbox that sent it, keyed by its record number. Matching a reply therefore
-takes one dictionary lookup, and there is no timer to cancel. Instead, an outbox's requests are scanned for timeouts
-when its earliest recorded deadline passes. Under steady load, that is one scan per timeout period. A scan takes about
-50 ns per open request.
+Each open request is stored in the outbox that sent it, keyed by record number. Matching a reply takes one dictionary
+lookup. Requests have no individual timers. Instead, each outbox remembers its earliest deadline, and is scanned for
+expired requests at that time. Under steady load, there is one scan per timeout period, at about 50 ns per request.
 
-Deadlines propagate: each request carries its remaining time, which also limits the requests that its handler makes.
-Only durations are sent, so clocks need not agree. While a handler runs, the context variable ``DEADLINE`` holds its
-deadline on the node's clock, and the handler's tasks inherit it. The variable is set before a coroutine handler starts,
-and reset if the handler finishes without suspending (0.25 us per request in all). A synchronous handler cannot await a
-reply, and needs no deadline.
+A handler inherits its caller's deadline. Each request carries its remaining time as a duration, so clocks need not
+agree. The receiving node stores the deadline in the context variable ``DEADLINE``. That deadline limits every request
+that the handler or its tasks make. The variable costs 0.25 us per request. It is not set for synchronous handlers,
+because they cannot await a reply.
 """
 
 from __future__ import annotations
@@ -59,7 +57,7 @@ TOO_LATE: Final = (
 )
 # A gateway reports this error type if it loses the external worker that runs a call. The caller gets ``PeerLost``.
 EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"
-# The error types of FAILURE records: the agent is too slow, the node has no such agent, or the policy forbids the call.
+# A node replies with one of these error types if it cannot deliver a request. ``REFUSED`` means a policy violation.
 MAILBOX_FULL: Final = "MailboxFull"
 UNKNOWN_AGENT: Final = "UnknownAgent"
 REFUSED: Final = "Refused"
@@ -70,16 +68,18 @@ INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
 RELAYED_ERRORS: Final = {
     f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
 }
-LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # A longer timeout does not fit in a record's ttl field.
+# This is the longest timeout that fits in a record's TTL field after rounding.
+LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000
 FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
-STALL_S: Final = 0.5  # The event loop counts as stalled if a timer is later than this.
+# The event loop counts as stalled if a timer fires more than this many seconds late.
+STALL_S: Final = 0.5
 # While a request with progress, keepalives or a stream is open, a timer runs at this interval. The timer's lateness
 # shows whether the event loop has stalled.
 STALL_CHECK_S: Final = 0.1
-# A handler's node sends several keepalives per ``idle_timeout_s``, because some of them may be late.
+# A caller asks for this many keepalives per idle timeout, so that one late keepalive does not fail the request.
 KEEPALIVES_PER_TIMEOUT: Final = 4
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
@@ -87,11 +87,10 @@ DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default
 
 
 class OpenRequests:
-    """The requests of a node that are not answered yet.
+    """Tracks the requests that this node has sent, until they are answered.
 
-    A reply carries the record number of its request, which finds the caller's future. A request also ends when its
-    deadline passes, its caller is cancelled or its peer is lost; then a CANCEL record stops the remote handler.
-    Requests that expect more than one reply have a ``FollowedRequest`` in addition.
+    Each reply carries its request's record number, which is used to look up the caller's future. If a request times
+    out, is cancelled or loses its peer, this class sends a CANCEL record to stop the remote handler.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
@@ -100,18 +99,18 @@ class OpenRequests:
         self.times = DurationCounter()
         self.clock = clock
         self.create_future = loop.create_future
-        # These are the end time and the duration of this process's last stall.
+        # This describes the last stall of the event loop, as (end time, duration in seconds).
         self._stall = -inf, 0.0
         self._statistics = statistics
         # These outboxes may have requests with a deadline, so ``expire`` checks them.
         self._outboxes: dict[Outbox, None] = {}
         self._followed: dict[OpenRequest, FollowedRequest] = {}
-        # Each task that waits in ``unless_dead`` has an entry here: its timeout scope, and the outbox to the peer that
-        # it needs. If that peer is lost, ``fail`` replaces the outbox with the error to raise, and expires the scope.
+        # This maps the ``asyncio.Timeout`` of each pending ``unless_dead`` call to that call's outbox. To abort a call,
+        # ``fail`` replaces the outbox with an error and triggers the timeout.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Await ``waiting``, the wait for room to send a request. Raises ``RequestTimeout`` or ``PeerLost``."""
+        """Await ``waiting``, which ends when a request can be sent. Raises ``RequestTimeout`` or ``PeerLost``."""
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
@@ -119,7 +118,7 @@ class OpenRequests:
             raise no_answer(route.to_agent, timeout_s) from None
 
     async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Await ``waiting``, but raise ``PeerLost`` if the outbox's peer dies first, or ``TimeoutError`` on timeout."""
+        """Await ``waiting`` with a timeout. Raises ``PeerLost`` if the outbox's peer is lost in the meantime."""
         scope = asyncio.timeout(timeout_s)
         self._waiting[scope] = outbox
         try:
@@ -147,11 +146,13 @@ class OpenRequests:
     def expect(
         self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
     ) -> OpenRequest:
-        """Create a request, which the caller must add to its outbox now. To stop waiting for it, call ``give_up``.
+        """Create an ``OpenRequest``. The caller must add it to ``route.outbox`` immediately.
 
-        ``spent_s`` is the part of ``timeout_s`` that was spent waiting for credit. The request's future may raise
-        ``RequestTimeout``, ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. Progress reports and stream items are
-        passed to ``followed`` until the caller calls ``unfollow``.
+        ``spent_s`` is the part of ``timeout_s`` that has already elapsed. ``followed`` receives the request's progress
+        reports and stream items until ``unfollow`` is called.
+
+        The request's future may raise ``RequestTimeout``, ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. To stop
+        waiting for the reply, call ``give_up``.
         """
         now = self.clock()
         outbox = route.outbox
@@ -191,14 +192,14 @@ class OpenRequests:
                 request.future.set_exception(type(error)(*error.args))
 
     def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
-        """Fail the requests with numbers under ``below``, which the peer has received but no longer remembers."""
+        """Fail the requests numbered less than ``below``. Call this when the peer has abandoned their session."""
         for number in [number for number in outbox.requests if number < below]:
             future = outbox.requests.pop(number).future
             if not future.done():
                 future.set_exception(type(error)(*error.args))
 
     def record_delay(self, now: float, late_s: float) -> None:
-        """Record how late the loop has run a timer."""
+        """Record an event loop stall if a timer has fired more than ``STALL_S`` seconds late."""
         if late_s > STALL_S:
             self._stall = now, late_s
 
@@ -226,11 +227,11 @@ class OpenRequests:
             del self._outboxes[outbox]
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
-        """Resolve the futures of the requests that a batch of REPLY or FAILURE records answers."""
+        """Match each REPLY or FAILURE record in a batch to its request, and resolve that request's future."""
         requests = outbox.requests
         failed = record_group.kind is FAILURE
         if not failed:
-            # In an answer, the field ``ttl_ms`` holds the agent's load.
+            # A reply has no TTL. Its ``ttl_ms`` field reports the load of the replying agent instead.
             outbox.loads[record_group.from_agent] = record_group.ttl_ms
             record_group.ttl_ms = 0
         replies = received_messages(record_group, first, timestamp, outbox.origin)
@@ -242,11 +243,12 @@ class OpenRequests:
                     request.future.set_exception(_failure(reply))
                 else:
                     request.future.set_result(reply)
-            except (KeyError, asyncio.InvalidStateError):  # The request has ended, or its caller was cancelled.
+            # The request has already timed out, failed or been cancelled.
+            except (KeyError, asyncio.InvalidStateError):
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
-            # Record the last request's latency for all of these replies. Reading the clock for each reply would double
-            # the cost of processing it.
+            # Measure only the last request's latency, and count it once per reply in the batch. Measuring every request
+            # would double the cost per reply.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests with progress, keepalives or streams -----------------------------------------------------------------
@@ -285,7 +287,7 @@ class OpenRequests:
     ) -> int:
         """Pass a batch of progress reports or stream items to their requests. Raises ``ProtocolViolation``.
 
-        Returns the bytes of flow control credit that the records still occupy on the link, which is always 0.
+        Always returns 0, which tells the caller that these records no longer use any of the link's credit.
         """
         now = self.clock()
         followed = None
@@ -326,7 +328,7 @@ class FollowedRequest:
     ) -> None:
         """Track a request that times out at the time ``until``, or when nothing arrives for ``idle_s`` seconds."""
         self.until = until
-        # This is the timeout that the caller has set, or None if the caller has set none.
+        # The caller's original timeout is kept for error messages.
         self.timeout_s = timeout_s
         self.idle_s = idle_s
         self.on_progress = on_progress
@@ -358,7 +360,6 @@ class FollowedRequest:
         return options
 
     def report(self, progress: Progress | None) -> None:
-        """Call ``on_progress``, if there is one."""
         if progress is None or self.on_progress is None:
             return
         try:
@@ -368,7 +369,7 @@ class FollowedRequest:
             logger.exception("the on_progress callback raised an exception; the request continues")
 
     def wake(self, ended: Future[AgentMessage] | None = None) -> None:
-        """Wake the waiting task: an item has arrived, or the request has ``ended``."""
+        """Wake the task that is reading the stream. If the request has finished, ``ended`` is its future."""
         if ended is not None and not ended.cancelled():
             # Mark the exception as retrieved, because a consumer that has stopped will never read it.
             ended.exception()
@@ -377,11 +378,12 @@ class FollowedRequest:
 
 
 def ttl_of(timeout_s: float) -> tuple[int, float, float]:
-    """Convert a timeout to ``(ttl_ms, min_s, max_s)``. All timeouts with ``min_s < timeout_s <= max_s`` get that TTL.
+    """Round a timeout up to a TTL, and return ``(ttl_ms, min_s, max_s)``.
 
-    The TTL is rounded up by at most a sixteenth, because only requests with equal TTLs can share a cached route and a
-    record group. Without rounding, each request that inherits a handler's deadline would have a different TTL. A
-    timeout that is too long for the wire format gives 0, which means no limit.
+    Every timeout in the range ``(min_s, max_s]`` rounds to the same TTL. Rounding adds at most a sixteenth. If the
+    timeout is too long for the wire format, the TTL is 0, which means no limit.
+
+    Requests can share a cached route or a batch only if their TTLs are equal. Rounding makes equal TTLs more common.
     """
     # Cap the timeout first, because ``ceil`` overflows on infinity.
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)
@@ -396,7 +398,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
 @exported_from("zmesh")
 @contextmanager
 def without_deadline() -> Generator[None]:
-    """Keep the requests in this block from inheriting the handler's deadline, for work that must finish.
+    """Make the requests in this block ignore the current handler's deadline. Use this for work that must finish.
 
     async def handler(message):
         await asyncio.shield(bookkeeping(message))  # continues when this handler is cancelled
@@ -414,7 +416,7 @@ def without_deadline() -> Generator[None]:
 
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
-    # Round the timeout, so that the user sees 5 s and not 4.9998 s if a wait during startup was subtracted from it.
+    # ``timeout_s`` may be slightly less than the user's timeout. Round it, so that the message says 5 s, not 4.9998 s.
     shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s
     error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
     error.agent_id = agent_id

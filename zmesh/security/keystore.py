@@ -4,11 +4,11 @@ The mesh's certificate authority (CA) certifies each *machine*. The machine then
 clients itself (``desk/2``, ``desk/cli-5c0f11aa``), so a process can start without contacting a CA. A machine is a CA if
 it has the root CA key, or a *delegation*: a certificate from that key that allows it to certify other machines.
 
-All processes of a machine share the directory. A starting node calls ``Keystore.claim``, in which ``NodeIssuer`` picks
-a free name and certifies it, and ``NodeStore`` saves the keys and takes the name's file lock. The node holds that lock
-as an ``IdentityLock``. The operating system releases it after a crash, so the locks also show which nodes are running.
+All processes of a machine share the directory. A starting node calls ``Keystore.claim`` to get a free name, keys and a
+certificate. The node holds a file lock on that name (``IdentityLock``). The operating system releases the lock after a
+crash, so the locks also show which nodes are running.
 
-    HOME/MESH/mesh.msgpack     the mesh's name, the authority's public key and the gate key, as every member has them
+    HOME/MESH/mesh.msgpack     the mesh's name, the CA's public key, and the key that members share for handshakes
     HOME/MESH/machine          this machine's name, which a new host name does not change
     HOME/MESH/rulings.msgpack  the CA's signed decisions: revocations, delegations and the policy
     HOME/MESH/policies/        the policies that were in force here
@@ -31,11 +31,11 @@ as an ``IdentityLock``. The operating system releases it after a crash, so the l
         messages.sqlite        durable messages
         state.sqlite strong.sqlite   shared state
         strong.lock            locked by the process that runs this replica, which may be another node
-        strong.histories       what the Raft store's members have said of their disks
+        strong.histories       the Raft members' last known log positions, to detect a rolled-back disk
         *.sqlite-reserve       space for deleting on a full disk
 
 A new mesh directory is filled under another name and then renamed. So two processes that start at the same time cannot
-found two meshes in it.
+create two different meshes.
 """
 
 from __future__ import annotations
@@ -121,24 +121,24 @@ from zmesh.security.rulings_file import Rulings
 logger = logging.getLogger("zmesh")
 
 RENEW_AHEAD_MS = 30 * DAY_MS
-"""When a machine's certificate expires within this time, the machine is warned, and may enrol again."""
+"""This long before a machine's certificate expires, zmesh starts to warn, and lets the machine enrol again."""
 # A client's certificate is valid for this long. Most commands need only seconds, but a long lifetime tolerates clock
 # skew between machines.
 CLIENT_LIFE_MS = 2 * DAY_MS
-# A machine gives its certificates random serial numbers, which are long enough to be unique.
+# This is the size of a certificate's random serial number. It is large enough to make collisions unlikely.
 SERIAL_BYTES = 7
 GUARD = ".lock"
-# The ``GUARD`` lock is normally held for milliseconds, so this timeout means that its holder is suspended.
+# Wait at most this long for the ``GUARD`` lock file. A process holds it for only milliseconds, unless it is suspended.
 GUARD_TIMEOUT_S = 10.0
-# A node's incarnation is normally its start time in ms. If the clock was set back, it is the previous incarnation plus
-# this step. Each run numbers its sessions upwards from its incarnation, so a small step could reuse session numbers.
+# A node's incarnation is normally its start time in ms. If the clock was set back, the node adds this step to its last
+# incarnation instead. Session numbers count up from the incarnation, so the step must be large to avoid reusing them.
 CLOCK_SET_BACK_MS = 1_000_000
 MAX_INCARNATION_DIGITS = 19
 
 MACHINE = "machine"
 # This file names the machine on which the root CA key was restored.
 RESTORED_ON = "restored"
-# This placeholder is stored if the name of the machine that created the Raft store is unknown.
+# The CA records which node created the Raft store. A restored CA that does not know the name records this placeholder.
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
@@ -149,14 +149,15 @@ JOURNAL = "messages.sqlite"
 
 @exported_from("zmesh.security")
 class Keystore:
-    """The keys of one mesh in one home directory. Its methods block on the disk.
+    """Stores this machine's keys and certificates for one mesh, in the directory ``home / mesh``.
 
-    A keystore makes a machine a member. ``found`` creates a new mesh, and ``save_enrolled`` stores the admission to an
-    existing one. A starting node then calls ``claim``, which gives it a name, keys and a certificate that no other
-    process uses. Several processes may use the same directory at once.
+    Call ``found`` to create a new mesh, or ``save_enrolled`` after joining an existing mesh. Each starting node then
+    calls ``claim`` to get its own name, keys and certificate.
 
-    ``mesh`` is the name of the directory, which may differ from that of the mesh. Every method raises ``KeystoreError``
-    if files are missing or damaged, belong to another user, or are open to other users.
+    Several processes may use the directory at once. The directory's name need not match the mesh's name.
+
+    The methods do blocking disk I/O. They raise ``KeystoreError`` if a file is missing, damaged, owned by another user
+    or accessible to other users.
     """
 
     def __init__(self, home: Path, mesh: str) -> None:
@@ -165,11 +166,11 @@ class Keystore:
         self._directory = home / mesh
         self._nodes = NodeStore(self._directory / "nodes")
         self._rulings: Rulings | None = None
-        # This is the root CA public key with which ``_rulings`` was opened.
+        # This root CA public key identifies the mesh that the cached ``_rulings`` belong to.
         self._rulings_key = b""
 
     def exists(self) -> bool:
-        """Whether this machine is a member of the mesh: it has created it, or was enrolled in it."""
+        """Whether this machine has created or joined the mesh."""
         return is_there(self._directory / "mesh.msgpack")
 
     def has_authority(self) -> bool:
@@ -192,9 +193,9 @@ class Keystore:
         return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
-        """Load the CA's signed decisions into a new object, instead of returning the one that ``rulings()`` caches.
+        """Load a new, uncached copy of the CA's signed decisions.
 
-        A running node needs an object of its own to notice when others change the file.
+        A running node needs its own copy in order to detect changes to the rulings file.
         """
         authority_public = self._mesh().authority_public
         return Rulings(mesh_id_of(authority_public), authority_public, self._directory / "rulings.msgpack")
@@ -224,7 +225,7 @@ class Keystore:
         return self._mesh().authority_public == mesh.authority_public
 
     def authority(self) -> Authority:
-        """The mesh authority. Raises ``KeystoreError`` if this machine has no root CA key or delegation."""
+        """Return the mesh's certificate authority (CA). Raises ``KeystoreError`` if this machine is not a CA."""
         mesh = self._mesh()
         directory = self._directory / "authority"
         key = load(directory / "key.msgpack", AuthorityFile)
@@ -243,7 +244,7 @@ class Keystore:
         return Authority(directory, mesh, key)
 
     def recovery_code(self) -> str:
-        """The root CA key as text, to be written down and kept offline. Raises ``KeystoreError`` if it is not here."""
+        """Return the root CA key as text, for an offline backup. Raises ``KeystoreError`` if the key is missing."""
         key = load(self._directory / "authority" / "key.msgpack", AuthorityFile)
         if key is None:
             raise KeystoreError(
@@ -253,11 +254,11 @@ class Keystore:
         return recovery_code_of(key.signing_seed)
 
     def restore_authority(self, code: str, now_ms: int, *, new_strong_store: bool) -> None:
-        """Restore the root CA key on this machine, a member of the mesh. Raises ``KeystoreError``, ``UsageError``.
+        """Restore the root CA key from a recovery code. This machine must already be a member of the mesh.
 
-        The machine that had the key before may also have created the mesh's Raft store. With ``new_strong_store``, this
-        machine creates a new Raft store. Use that option only if no node still has the old store. You can also restore
-        the key first, and call this method again later with the option.
+        If the mesh's Raft store was lost too, set ``new_strong_store`` to let this machine create a new store. Do so
+        only if no node still has the old store. If you are unsure, restore the key without the option: you can call
+        this method again later. Raises ``KeystoreError`` or ``UsageError``.
         """
         mesh = self._mesh()
         directory = self._directory / "authority"
@@ -287,7 +288,7 @@ class Keystore:
         save(directory / "key.msgpack", AuthorityFile(seed))
 
     def _known_certificates(self) -> dict[str, IssuedCertificate]:
-        """The certificates of all known machines, by name. A restored CA must treat these names as taken."""
+        """Return the certificates of all known machines by name, so that a restored CA knows the names in use."""
         mesh = self._mesh()
         found = {}
         for name, certificate in self.rulings().members().items():
@@ -297,10 +298,10 @@ class Keystore:
         return found
 
     def administration(self) -> Administration:
-        """Return the API for CA decisions, such as revocations. Raises ``KeystoreError`` if this machine is no CA."""
+        """Return the API for CA operations, such as revocation. Raises ``KeystoreError`` on a non-CA machine."""
         authority = self.authority()
-        # Use the inventory's fresh copy of the rulings, not the object that ``self.rulings()`` caches. Otherwise, if
-        # saving a new ruling failed, this keystore would still report that ruling as being in force.
+        # Give ``Administration`` its own copy of the rulings. If it modified the cached ``self.rulings()`` and then
+        # failed to save, the cache would contain an unsaved ruling.
         inventory = self.inventory()
         return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
@@ -314,13 +315,13 @@ class Keystore:
         return Inventory(self._directory, self.open_rulings(), own, is_founding=self.has_authority())
 
     def machines(self, now_ms: int) -> list[Machine]:
-        """List the admitted machines that this machine knows of. Their roles are not checked for warnings."""
+        """List the machines that are known to have joined the mesh. ``Machine.warnings`` is not filled in."""
         return list(self.inventory().listing(now_ms, warns=False).machines)
 
     def remembered(self) -> tuple[str, ...]:
-        """The member addresses that a node of this machine stored most recently. Raises ``KeystoreError``.
+        """Return the most recent list of peer addresses that any local node has saved. Raises ``KeystoreError``.
 
-        Clients, and nodes that start for the first time, use these because they have no stored addresses of their own.
+        Clients and new nodes use this list to find the mesh, because they have saved no addresses themselves.
         """
         files = [self._nodes.path(name) / ADDRESSES for name in self._nodes.names()]
         with explained("read", self._nodes.path("")):
@@ -328,21 +329,24 @@ class Keystore:
         return read_addresses(newest) if newest is not None else ()
 
     def remembered_voters(self) -> tuple[str, ...]:
-        """The voters of the Raft store, as a node of this machine has last known them. Raises ``KeystoreError``."""
+        """Return the names of the Raft voters that ``remember_voters`` last stored. Raises ``KeystoreError``."""
         names = (read_private(self._directory / VOTERS) or b"").decode(errors="replace").split()
         return tuple(names) if all(map(NAME_PATTERN.fullmatch, names)) else ()
 
     def remember_voters(self, voters: Sequence[str]) -> None:
-        """Store the Raft voters' names, so that errors can list them while all are down. Raises ``KeystoreError``."""
+        """Store the Raft voters' names, for error messages when no voter is reachable. Raises ``KeystoreError``."""
         write_private(self._directory / VOTERS, "".join(f"{name}\n" for name in voters).encode())
 
     def claim(self, node_id: str | None, *, client: bool, now_ms: int) -> IdentityLock:
         """Reserve a node identity for this process, with a certificate that is valid at ``now_ms`` (Unix time).
 
-        With ``node_id`` None, the node gets this machine's name, or that name with a number if other processes use it.
-        A client gets a temporary name such as ``desk/cli-5c0f11aa``, certified by the local node ``node_id``, and
-        stores no keys. Raises ``KeystoreError``, for example if the name is taken, or the machine's certificate has
-        expired.
+        ``node_id`` is the node's name. If it is None, the node gets the first free name on this machine, such as
+        ``desk`` or ``desk/2``.
+
+        If ``client`` is true, the identity is temporary, and has a name such as ``desk/cli-5c0f11aa``. In that case,
+        ``node_id`` selects the local node that signs the client's certificate.
+
+        Raises ``KeystoreError``, for example if the name is taken or the machine's certificate has expired.
         """
         mesh = self._mesh()
         if not client:
@@ -365,7 +369,7 @@ class Keystore:
             return claimed
 
     def _store_machine_name(self, issuer: NodeIssuer) -> None:
-        """Store the machine's name once it is certified, so that a new host name does not change it."""
+        """Save the machine's certified name, so that the machine keeps this name if its host name changes."""
         # If this fails, for example on a full disk, the next start tries again.
         with suppress(KeystoreError):
             if not is_there(self._directory / MACHINE) and issuer.has_machine_name():
@@ -380,7 +384,7 @@ class Keystore:
 
     def is_disk_full(self) -> bool:
         """Return whether the disk is full. If it is not, reserve space so that nodes can start on a full disk later."""
-        # Ignore a missing directory, which the code that writes to it will report.
+        # Ignore a missing directory here. The next write will report that error.
         with suppress(OSError):
             if spare_bytes(self._directory) < HEADROOM_BYTES:
                 return True
@@ -388,10 +392,12 @@ class Keystore:
         return False
 
     def renew(self, identity: Identity, *, client: bool, now_ms: int) -> Identity:
-        """Return a running node's identity with a renewed certificate, or unchanged if none is due or available.
+        """Renew a running node's certificate if renewal is due and possible, and return the current identity.
 
-        Renewal is due after half of the certificate's lifetime, or when the machine's own certificate has changed. A
-        machine without the root CA key cannot extend its own certificate: see ``save_enrolled`` and ``save_renewed``.
+        Renewal is due after half of the certificate's lifetime, or when the machine's certificate has changed.
+
+        This method extends the machine's certificate only if the machine has the root CA key. Other machines must ask a
+        CA, and pass the result to ``save_renewed`` or ``save_enrolled``.
         """
         not_before_ms, not_after_ms = identity.period_ms
         is_half_spent = not_after_ms - now_ms <= (not_after_ms - not_before_ms) // 2
@@ -416,9 +422,9 @@ class Keystore:
         return decode_chain(identity.certificate)[-len(newest) :] != newest
 
     def whom_to_ask(self, addresses: Sequence[str]) -> Invitation:
-        """Return the connection details for sending requests to the CAs at these addresses.
+        """Return an ``Invitation`` that holds the connection details of the CAs at ``addresses``.
 
-        They have the form of an ``Invitation``. Its secret is empty, because this machine is already a member.
+        Use it to send requests to those CAs. It contains no secret, because this machine is already a member.
         """
         mesh = self._mesh()
         return Invitation(
@@ -433,18 +439,20 @@ class Keystore:
         )
 
     def authority_part(self) -> AuthorityPart:
-        """Whether this machine has the root CA key, a delegation, or neither."""
+        """Return this machine's role: root CA (``FOUNDING``), delegated CA (``SHARE``) or not a CA (``NONE``)."""
         if self.has_authority():
             return AuthorityPart.FOUNDING
         return AuthorityPart.SHARE if self._issuer(self._mesh()).delegation() is not None else AuthorityPart.NONE
 
     def to_renew(self, node_id: str, now_ms: int, *, is_founder_there: bool) -> StoredNode | None:
-        """This machine's keys and certificate if a CA should renew the certificate now, otherwise None.
+        """Return this machine's keys and certificate if a CA should renew the certificate now, or else None.
 
-        Renewal is due after half of the lifetime. It is also due when the machine's roles change, because older zmesh
-        versions read the roles from the certificate. A certificate from a delegated CA is also replaced as soon as the
-        root CA is reachable (``is_founder_there``): the new certificate outlasts the delegation, and earlier versions
-        accept it.
+        ``is_founder_there`` says whether the root CA is reachable. Renewal is due in three cases:
+
+        - Half of the certificate's lifetime has passed.
+        - The machine's roles have changed. Older zmesh versions read the roles from the certificate.
+        - A delegated CA issued the certificate, and the root CA is reachable. A certificate from the root CA does not
+          depend on the delegation, and older zmesh versions accept it.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
         if machine is None or self.has_authority():
@@ -481,7 +489,7 @@ class Keystore:
         return self._nodes.names()
 
     def announce_gateway(self, node_id: str, url: str) -> None:
-        """Store the URL of a node's gateway for commands on this machine. It is valid while this process runs."""
+        """Store the URL of a node's gateway, so that local commands can find the gateway while this process runs."""
         write_private(self._nodes.path(node_id) / GATEWAY, json.dumps({"pid": os.getpid(), "url": url}).encode())
 
     def gateways(self) -> list[str]:
@@ -541,7 +549,7 @@ class Keystore:
         check_key(self._directory)
 
     def state_files(self) -> dict[str, StateFiles]:
-        """The files of shared state, by node. They may not exist."""
+        """Return the paths of each node's shared state files, whether or not the files exist."""
         return {name: StateFiles.of(self._nodes.path(name)) for name in self.names()}
 
     def is_alone(self) -> bool:
@@ -563,13 +571,14 @@ class Keystore:
         return self.has_authority() or self._issuer(mesh).is_enrolled(now_ms)
 
     def may_enrol_again(self, now_ms: int) -> bool:
-        """Whether this machine's certificate expires so soon that it should redeem a new invitation."""
+        """Whether this machine should enrol again, because its certificate has expired or expires soon."""
         return not self.has_authority() and not self._issuer(self._mesh()).is_enrolled(now_ms + RENEW_AHEAD_MS)
 
     def to_enrol(self, node_id: str | None) -> tuple[str, NodeKeys]:
-        """Return the name and keys to enrol with. The name defaults to the machine's earlier name, or its host name.
+        """Return the name and the keys that this machine should enrol with.
 
-        A node that was enrolled before keeps its keys, and with them its name, unless they were revoked.
+        The name is ``node_id``, if given. Otherwise, it is the name from an earlier enrolment, or else the host name.
+        Stored keys for that name are reused unless they were revoked.
         """
         if not self.exists():
             return node_id or default_node_name(), NodeKeys.generate()
@@ -579,10 +588,10 @@ class Keystore:
         return name, node.keys if node is not None and not issuer.is_revoked(node) else NodeKeys.generate()
 
     def save_enrolled(self, enrolled: Enrolment) -> None:
-        """Store the result of an enrolment. From now on, nodes without a configured ``mesh`` start in this mesh.
+        """Store the keys and certificate from an enrolment, and make this mesh the machine's default mesh.
 
-        If the directory already holds a different mesh, the old mesh is renamed, and can still be opened under its new
-        name. Raises ``KeystoreError`` instead if the old mesh has other machines or running nodes.
+        If the directory already holds another mesh, that old mesh is kept under a new name. Raises ``KeystoreError``
+        instead if the old mesh has other machines or running nodes.
         """
         mesh = MeshFile(self._name, enrolled.authority_public, enrolled.gate_secret)
         node = StoredNode(enrolled.name, enrolled.keys, enrolled.certificate)
@@ -621,16 +630,16 @@ class Keystore:
         write_private(self._home / JOINED_LAST, self._name.encode())
 
     def _retire_forgotten_names(self, rulings: Rulings) -> None:
-        """Delete the keys of local nodes whose machine name the mesh has forgotten. Their data files are kept.
+        """Delete the keys for local names that were removed from the mesh, for example by ``zmesh forget``.
 
-        Another machine may have such a name now, and a Raft replica of that name must not run on both.
+        Another machine may have taken such a name, and two Raft replicas must never share a name. Data files are kept.
         """
         with self._nodes.guard():
             names = self._nodes.names()
             machines = filter(None, (self._nodes.load(name) for name in names if "/" not in name))
             for lost in [each.name for each in machines if rulings.is_forgotten(each.certificate)]:
-                # Retire ``desk/2`` before ``desk``. The search above finds only ``desk``, so after a crash in between,
-                # the opposite order would leave ``desk/2`` behind forever.
+                # Delete the keys of ``desk/2`` before those of ``desk``. If this loop is interrupted, the next call
+                # needs the certificate of ``desk`` to finish the cleanup.
                 for name in reversed(names):
                     if name.partition("/")[0] == lost:
                         self._nodes.retire(name)
@@ -676,7 +685,10 @@ class Keystore:
 
     @contextmanager
     def _new_mesh(self, mesh: MeshFile) -> Iterator[Path]:
-        """Yield a temporary directory, then rename it to the mesh directory unless another process was first."""
+        """Yield a temporary directory for the caller to fill, then rename it to become the mesh directory.
+
+        If another process creates the mesh directory first, the temporary directory is discarded.
+        """
         # ``shutil`` is imported here because it is slow to import, and only needed to create a mesh directory.
         import shutil
 
@@ -708,12 +720,12 @@ class RunningNode(Struct, frozen=True):
     relays: tuple[str, ...] = ()
     """The relays that forward traffic to the node, for peers that cannot connect directly."""
     no_way: str = ""
-    """The cause and the remedy if the node can reach a peer in only one direction, or else an empty string."""
+    """Normally empty. If connections to a peer work in only one direction, this explains why and how to fix it."""
 
 
 @exported_from("zmesh.security")
 class StateFiles(NamedTuple):
-    """The files with a node's shared state. They may not exist."""
+    """The paths of a node's shared state files, whether or not the files exist."""
 
     weak: Path
     """The weak store's file, ``state.sqlite``."""
@@ -728,9 +740,9 @@ class StateFiles(NamedTuple):
 
 @exported_from("zmesh.security")
 class IdentityLock:
-    """Reserves an identity for this process, until it is released or the process ends.
+    """Reserves a node identity for this process, until ``release`` is called or the process ends.
 
-    A client's identity is not used again, so a client has no directory and leaves nothing on the disk.
+    A client's identity is temporary, so nothing is stored on disk for a client.
     """
 
     def __init__(
@@ -770,9 +782,9 @@ class IdentityLock:
             write_private(self._directory / ADDRESSES, "".join(f"{address}\n" for address in addresses).encode())
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
-        """Announce the node to other programs of this home directory. ``addresses`` are "tcp://HOST:PORT", best first.
+        """Write the node's pid and addresses to a file, so that other local programs can find the node.
 
-        Does nothing for a client. Raises ``KeystoreError``.
+        ``RunningNode`` describes the arguments. Does nothing for a client. Raises ``KeystoreError``.
         """
         if self._directory is not None:
             content = {"node_id": self.identity.node_id, "pid": os.getpid(), "addresses": list(addresses)}
@@ -782,8 +794,8 @@ class IdentityLock:
     def renumber(self, now_ms: int, above: int) -> int:
         """Choose, store and return a new incarnation, which identifies this run of the node.
 
-        The incarnation is normally ``now_ms``, but always exceeds the earlier ones and ``above``. Pass as ``above`` an
-        incarnation that other nodes remember, in case this directory has lost it. Raises ``KeystoreError``.
+        The result is normally ``now_ms``. It is always greater than both the previous incarnation and ``above``. If
+        peers remember a higher incarnation of this node, pass that number as ``above``. Raises ``KeystoreError``.
         """
         above = max(above, self.incarnation)
         if self._directory is None:
@@ -867,7 +879,7 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
         )
 
 
-# The list of running nodes is cached if it is longer than this, for a time proportional to its length.
+# If more than this many nodes are running, their list is cached. The cache lasts ``CACHE_PER_NODE_S`` per node.
 CACHE_ABOVE_NODES = 8
 CACHE_PER_NODE_S = 0.1
 
@@ -882,10 +894,10 @@ class NodeStore:
 
     @contextmanager
     def guard(self) -> Iterator[None]:
-        """Hold the directory-wide lock, called the *guard*.
+        """Lock the whole directory, so that only one process at a time takes or tests the nodes' lock files.
 
-        Listing the running nodes briefly takes each free node lock. Without the guard, a starting node could mistake
-        that for a running process.
+        ``running`` tests a node's lock by briefly acquiring it. A node that started at that moment would wrongly
+        conclude that its name is in use.
         """
         make_directory(self._directory)
         lock = FileLock(self._directory / GUARD)
@@ -964,15 +976,15 @@ class NodeStore:
             raise KeystoreError(f"the file {path} is corrupt: remove it") from None
 
     def running(self) -> list[RunningNode]:
-        """List the nodes that have announced their addresses and still hold their lock, which a crash releases."""
+        """List the running nodes. A node counts as running if it holds its lock and has stored its addresses."""
         with self.guard():
             return self._announced(filter(self._is_locked, self.names()))
 
     def running_at_once(self) -> list[RunningNode]:
-        """Like ``running``, but never waits. While another process holds ``guard()``, crashed nodes may be listed too.
+        """List the running nodes without waiting for a lock.
 
-        A long list is cached. Every node on the list may be calling this method, and each call reads the files of all
-        the others, so the total cost would otherwise be quadratic.
+        If another process holds ``guard()``, the result may include crashed nodes. With many nodes, the result is
+        cached briefly. Without the cache, every node would keep reading the files of every other node.
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
@@ -1016,21 +1028,21 @@ def _names_below(machine: str) -> Iterator[str]:
 
 
 class NodeIssuer:
-    """Chooses names for this machine's nodes, and gets their certificates. Use it within ``NodeStore.guard()``.
+    """Chooses names for this machine's nodes, and gets their certificates.
 
-    The authority certifies one name for each machine; the machine that founded the mesh uses its first host name.
-    Every further node and every client gets a name below it (``desk/2``, ``desk/cli-5c0f11aa``), which the machine
-    certifies itself. So a policy or a revocation that names the machine applies to all of them.
+    The CA certifies one name per machine, such as ``desk``. The machine itself certifies its other nodes and its
+    clients, with names such as ``desk/2`` and ``desk/cli-5c0f11aa``. A policy or a revocation for ``desk`` therefore
+    covers all of these names.
 
-    Its methods raise ``KeystoreError``.
+    Hold ``NodeStore.guard()`` while you use this class. The methods raise ``KeystoreError``.
     """
 
     def __init__(
         self, mesh: MeshFile, nodes: NodeStore, authority: Authority | None, rulings: Rulings, stored_name: str
     ) -> None:
-        """``authority`` is None if this machine does not have the root CA key.
+        """Create an issuer. ``authority`` is None unless this machine has the root CA key.
 
-        ``stored_name`` is this machine's name. While it is empty, the host name is used.
+        ``stored_name`` is this machine's saved name. Pass an empty string to use the host name.
         """
         self.machine = stored_name or default_node_name()
         self._mesh_id = mesh_id_of(mesh.authority_public)
@@ -1040,7 +1052,7 @@ class NodeIssuer:
         self._rulings = rulings
 
     def delegation_certificate(self, node: StoredNode) -> bytes:
-        """Return the certificate by which the root CA has made this node a delegated CA, or empty bytes."""
+        """Return the certificate that lets this node act as a CA, or empty bytes if there is none."""
         ruling = self._rulings.ruling_on(key_names(node.keys.curve_public, node.keys.signing_public))
         return ruling.certificate if ruling is not None and ruling.standing is Standing.AUTHORITY else b""
 
@@ -1059,7 +1071,7 @@ class NodeIssuer:
         return bool(self._verifier.revocation_of(node.certificate))
 
     def lock_node(self, node_id: str | None, now_ms: int) -> tuple[StoredNode, FileLock]:
-        """Lock and certify the node ``node_id``, or the first free node if that is None."""
+        """Lock a node name and get its certificate. If ``node_id`` is None, use the first free name."""
         for name in self._candidates(node_id, now_ms):
             lock = self._nodes.try_lock(name)
             if lock is None:
@@ -1083,7 +1095,7 @@ class NodeIssuer:
         return StoredNode(name, keys, self._sign_as_machine(issuer, name, keys, now_ms, CLIENT_LIFE_MS))
 
     def renew(self, node: StoredNode, *, client: bool, now_ms: int) -> StoredNode:
-        """Return the node with an up-to-date certificate, as if it were starting now."""
+        """Return a copy of ``node`` with an up-to-date certificate."""
         if not client:
             return self._certified(node.name, now_ms)
         issuer = self._certified(node.name.partition("/")[0], now_ms)
@@ -1091,17 +1103,17 @@ class NodeIssuer:
         return StoredNode(node.name, node.keys, certificate)
 
     def own_names(self) -> list[str]:
-        """The names of this machine that the authority has certified. The machine's own name comes first."""
+        """Return the local node names that a CA has certified directly. ``self.machine`` is sorted first."""
         names = [name for name in self._nodes.names() if "/" not in name]
         return sorted(names, key=lambda name: (name != self.machine, name))
 
     def has_machine_name(self) -> bool:
-        """Whether the CA has certified the machine's own name, rather than only names chosen for particular nodes."""
+        """Whether a stored node is named after this machine, such as ``desk`` or ``desk-2`` on machine ``desk``."""
         pattern = re.compile(rf"{re.escape(self.machine)}(-\d+)?")
         return any(map(pattern.fullmatch, self.own_names()))
 
     def is_enrolled(self, at_ms: int) -> bool:
-        """Whether this machine has a certificate of the authority that is valid at that time."""
+        """Whether this machine has a CA-issued certificate that is valid at the time ``at_ms``."""
         return any(self._is_valid(name, at_ms) for name in self.own_names())
 
     def _candidates(self, node_id: str | None, now_ms: int) -> Iterator[str]:
@@ -1118,11 +1130,11 @@ class NodeIssuer:
             yield from _names_below(names[0])
 
     def _root_ca_candidates(self) -> Iterator[str]:
-        """The names that a starting node tries on the machine with the root CA key, which can certify new names."""
+        """Yield the names that a starting node should try if this machine has the root CA key."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            # The user chose the name ``own[0]`` for a particular node. Leave that name free so that the node can
-            # restart, and use ``NAME/2``, ``NAME/3`` and so on.
+            # The user explicitly gave a node the name ``own[0]``, so keep that name free for that node. Other nodes get
+            # the name with a suffix: ``/2``, ``/3`` and so on.
             yield from _names_below(own[0])
             return
         names = numbered(self.machine)
@@ -1132,16 +1144,15 @@ class NodeIssuer:
             # The generator resumes here only if the caller could not use ``first``. Either a local node is running
             # under that name, or another machine owns it.
             if first in own:
-                # Older zmesh versions called additional nodes ``desk-2`` instead of ``desk/2``. Try such stored names
-                # first, so that those nodes find their files. The search takes milliseconds, so skip it if ``first`` is
-                # the only stored name.
+                # Older zmesh versions named additional nodes ``desk-2`` instead of ``desk/2``. Reuse any such stored
+                # names, so that those nodes keep their data. The length check only avoids a slow search.
                 if len(own) > 1:
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)
                 return
 
     def _enrolled_names(self, now_ms: int) -> list[str]:
-        """The names of this machine with a valid certificate, or all its names if none has one."""
+        """Return this machine's names that have a valid certificate. If there are none, return all its names."""
         names = self.own_names()
         if not names:
             raise KeystoreError(
@@ -1178,7 +1189,7 @@ class NodeIssuer:
         raise self._in_use(None)
 
     def _certified(self, name: str, now_ms: int) -> StoredNode:
-        """The node with a valid certificate, which is issued or renewed if that is necessary and possible."""
+        """Load or create the node ``name``, and issue or renew its certificate if needed."""
         stored = self._nodes.load(name)
         keys = stored.keys if stored is not None else NodeKeys.generate()
         node = StoredNode(name, keys, self._certificate(name, keys, stored, now_ms))
@@ -1208,7 +1219,7 @@ class NodeIssuer:
         try:
             verified = self._verifier.verify(stored.certificate, now_ms, stored.keys.curve_public)
         except CertificateRefused as refusal:
-            # Renew only an expired certificate. Renewing for any other reason would hide the problem.
+            # Renew an invalid certificate only if it has expired. Other defects must be reported to the user.
             return refusal.reason_code is RefusalReason.EXPIRED
         return verified.not_after_ms - now_ms < NODE_LIFE_MS // 2
 

@@ -21,10 +21,10 @@ from msgspec import Struct
 from zmesh.state.protocol.crdt import SHARDS
 
 REPLICAS: Final = 3
-# This is a majority of ``REPLICAS``.
+# This many nodes form a quorum of a shard's ``REPLICAS`` replicas.
 MIN_NODES: Final = 2
 
-# This maps each node to its ``NodeRecord.machine``.
+# This maps each node's name to the id of the machine that it runs on.
 MachineIds = Mapping[str, str]
 
 
@@ -36,7 +36,7 @@ class PlacementCandidate(NamedTuple):
 
 
 class Epoch(NamedTuple):
-    """One numbered version of the list of nodes that store shards. ``before`` is the old list, while shards move."""
+    """A numbered list of the nodes that store shards. While shards are moving, ``before`` holds the previous list."""
 
     number: int
     nodes: tuple[PlacementCandidate, ...]
@@ -50,7 +50,8 @@ class EpochPlannerSettings(Struct, frozen=True):
     settle_s: float = 2.0
     # A node must be down for this long before it is replaced, so that a restart moves no shards.
     gone_s: float = 10.0
-    min_nodes: int = MIN_NODES  # Shards move off departing nodes immediately only if this many nodes remain.
+    # Shards can move off a node before it shuts down, provided that at least this many nodes remain.
+    min_nodes: int = MIN_NODES
 
 
 class EpochPlanner:
@@ -75,9 +76,10 @@ class EpochPlanner:
     ) -> Epoch | None:
         """Return the next epoch if the placement must change now, or else None.
 
-        ``up`` lists the nodes that are up, and ``leaving`` the nodes that are about to stop. ``ready`` maps each node
-        to the last epoch for which it has received all its shards. The policy no longer lets ``excluded_nodes`` store
-        shards, so they are replaced without the usual wait.
+        - ``up`` lists the running nodes.
+        - ``ready`` maps each node to the last epoch for which it has received all its shards.
+        - ``leaving`` lists the nodes that are about to stop.
+        - ``excluded_nodes`` lists the nodes that the policy bars from storing shards. They are replaced at once.
         """
         candidates = {candidate.node: candidate for candidate in up}
         self._up_since = {node: self._up_since.get(node, now) for node in candidates}
@@ -87,7 +89,7 @@ class EpochPlanner:
         self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         if nodes and nodes != epoch.nodes:
-            # If the last move is unfinished, ``epoch.nodes`` may lack data, so keep ``epoch.before`` as the source.
+            # If shards are still moving, ``epoch.nodes`` may lack data. The new nodes then copy from ``epoch.before``.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
         if epoch.before and all(ready.get(candidate.node, 0) >= epoch.number for candidate in epoch.nodes):
             return Epoch(epoch.number + 1, epoch.nodes)
@@ -113,7 +115,7 @@ class EpochPlanner:
             and len(staying) >= self._settings.min_nodes
             and lose_majority((*replicas_in(epoch.nodes), *replicas_in(epoch.before)), candidates, leaving)
         ):
-            # A shard would lose its majority once the leaving nodes are gone. Move now, while they can still send data.
+            # Some shard is about to lose its quorum. Move the shards now, while the leaving nodes can still send data.
             return one_per_machine(staying, self._machine_ids, named)
         remaining = [
             candidates.get(node, candidate)
@@ -125,7 +127,8 @@ class EpochPlanner:
             for node, candidate in candidates.items()
             if node not in named and node not in leaving and now - self._up_since[node] >= self._settings.settle_s
         ]
-        # With two replicas, a quorum needs both. So if one is down, another node of its machine replaces it at once.
+        # With only two replicas, a quorum needs both. So do not wait for a replica that is down: prefer a running node
+        # on the same machine.
         avoided = self._gone_since if len(named) == MIN_NODES else ()
         return one_per_machine(remaining + settled, self._machine_ids, named, avoided)
 
@@ -136,11 +139,15 @@ def one_per_machine(
     present: Container[str] = (),
     avoided: Container[str] = (),
 ) -> tuple[PlacementCandidate, ...]:
-    """Choose one node per machine to store shards, in sorted order. A mesh of one machine uses all its nodes.
+    """Choose one node per machine to store shards, and return the chosen nodes sorted.
 
-    The node named "MACHINE" is preferred to "MACHINE/...". After a restart, the machine's first process gets that name,
-    so the stored shards are available again at once. In a tie, a node in ``present`` wins, so that no data moves.
-    ``machine_ids`` may lack nodes that are down.
+    On each machine, these preferences apply in order:
+
+    1. Prefer a node that is not in ``avoided``.
+    2. Prefer ``desk`` to ``desk/2``, because the first process to start after a reboot is named ``desk``.
+    3. Prefer a node in ``present``. These nodes already store shards, so no data has to move.
+
+    If the mesh has only one machine, several of its nodes can be chosen. ``machine_ids`` may omit nodes that are down.
     """
     ranked = sorted(
         candidates, key=lambda each: (each.node in avoided, "/" in each.node, each.node not in present, each.node)
@@ -148,8 +155,8 @@ def one_per_machine(
     chosen = _first_of_each_machine(ranked, machine_ids)
     located = [each for each in ranked if each.node in machine_ids]
     if len(_first_of_each_machine(located, machine_ids)) < MIN_NODES:
-        # All nodes run on one computer. Choose one node per name prefix (the part before "/") instead, because nodes
-        # with the same prefix, such as a supervisor and its workers, tend to exit together.
+        # All nodes run on one machine, so group them by name prefix only: ``desk/2`` belongs with ``desk``. Nodes with
+        # the same prefix tend to exit together, so choose one node per prefix.
         chosen = _first_of_each_machine(ranked, {})
         if len(chosen) < REPLICAS:
             chosen = ranked
@@ -176,11 +183,13 @@ SCORES_IN_DIGEST: Final = blake2b.MAX_DIGEST_SIZE // SCORE_BYTES
 
 
 class Placement:
-    """The replicas of each shard: the nodes with the highest hashes of (node, shard), by rendezvous hashing.
+    """Assigns shards to nodes by rendezvous hashing.
 
-    A new node takes over at most one replica of each shard, and when a node goes, only its replicas move. Each zone
-    gets one replica of a shard before any zone gets two. Thaler, Ravishankar, "A name-based mapping scheme for
-    rendezvous", 1998.
+    A shard is stored on the nodes with the highest hashes of (node, shard). Adding a node moves at most one replica of
+    each shard. Removing a node moves only that node's replicas. Each zone gets one replica of a shard before any zone
+    gets two.
+
+    See Thaler and Ravishankar, "A name-based mapping scheme for rendezvous", 1998.
     """
 
     def __init__(self, candidates: Iterable[PlacementCandidate] = (), replica_count: int = REPLICAS) -> None:
@@ -192,7 +201,7 @@ class Placement:
         self.move_to(candidates)
 
     def replicas(self, shard: int) -> tuple[str, ...]:
-        """The nodes that hold a shard, best first; fewer than ``replica_count`` if there are not enough nodes."""
+        """Return the nodes that store a shard, in order of preference. There are at most ``replica_count``."""
         return self._replicas[shard]
 
     def all_replicas(self) -> list[tuple[str, ...]]:
@@ -212,10 +221,10 @@ class Placement:
         return [shard for shard in range(SHARDS) if self._place(shard, gone, come)]
 
     def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
-        """Place one shard, and return whether its replicas have changed.
+        """Choose a shard's replicas again, and return whether they have changed.
 
-        If none of the shard's replicas is missing, only a new node can displace one. So it is enough to rank the
-        present replicas and the new nodes. Otherwise, all nodes are ranked.
+        ``gone`` has the removed nodes, and ``come`` has the added nodes. If the shard still has all its replicas, only
+        an added node can outrank them, so the other nodes are skipped.
         """
         before = self._replicas[shard]
         is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
@@ -241,7 +250,7 @@ class Placement:
 
 
 def _scores_of(node: str) -> tuple[bytes, ...]:
-    """A node's score for each shard. The bytes compare like numbers, and one digest contains eight scores."""
+    """Return a node's rendezvous hash for each shard. Each BLAKE2 digest is split into eight of these hashes."""
     name = node.encode()
     digests = b"".join(blake2b(name, salt=bytes([part])).digest() for part in range(SHARDS // SCORES_IN_DIGEST))
     return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
@@ -283,7 +292,7 @@ class QuorumTally:
         self._answered: dict[str, None] = {}
 
     def add(self, node: str) -> bool:
-        """Count a node's answer. Returns whether there are enough now."""
+        """Record a node's answer, and return whether the quorum has been reached."""
         self._answered[node] = None
         return self.is_done
 
@@ -293,7 +302,7 @@ class QuorumTally:
         return bool(self._groups) and self._is_reached(self._answered.__contains__)
 
     def can_be_done(self, is_up: Callable[[str], bool]) -> bool:
-        """Whether the nodes that are up, together with those that have answered, are enough."""
+        """Whether a quorum would be reached if every node that is up answered."""
         return bool(self._groups) and self._is_reached(lambda node: node in self._answered or is_up(node))
 
     def _is_reached(self, counts: Callable[[str], bool]) -> bool:
@@ -305,15 +314,17 @@ Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]
 
 
 class MoveProgress:
-    """Detects when a node has received all the shards that a new epoch assigns to it.
+    """Tracks whether this node has received the data of all the shards that a new epoch assigns to it.
 
-    A new replica must not count towards quorums until it has every write that a majority of the old replicas has
-    acknowledged. So it copies the data of enough old replicas to overlap every such majority. A copy counts only if the
-    old replica already knows the new epoch. Such a replica refuses requests under the old epoch, so it cannot
-    acknowledge more of those writes after the copy.
+    A new replica needs every acknowledged write before it can count towards quorums. Each such write is stored on a
+    majority of the old replicas. So the node copies from enough old replicas to overlap any majority, such as two of
+    three.
 
-    A node that already stored the shard must also copy data if the number of replicas has shrunk. With only one or two
-    replicas, the next move copies from just one of them, so each must have every acknowledged write.
+    A copy counts only if its source already knows the new epoch. Otherwise, the source could accept more writes in the
+    old epoch, and the copy would miss them.
+
+    If a shard's replica count shrinks, the remaining replicas must copy too. Each of them needs every write, because
+    the next move may copy from a single replica.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
@@ -325,8 +336,8 @@ class MoveProgress:
             if own not in now or not before:
                 continue
             needed = len(before) - majority(before) + 1
-            # If this node already stored the shard, it fetches data only if the shard now has fewer replicas. Its own
-            # copy then counts as one of the ``needed`` copies.
+            # An existing replica has to fetch data only if the shard's replica count has shrunk. It then needs one copy
+            # fewer, because its own data counts as a copy.
             if own in before:
                 needed = needed - 1 if len(now) < len(before) else 0
             if needed:
@@ -335,7 +346,7 @@ class MoveProgress:
 
     @property
     def is_done(self) -> bool:
-        """Whether the node has all its shards."""
+        """Whether this node has received the data of all its shards."""
         return not self._needed
 
     def synchronised(self, shard: int, node: str, epoch: int) -> bool:
