@@ -50,7 +50,7 @@ PEER_STATUS: Final = "peer status"
 
 
 class BinaryStarRequest(NamedTuple):
-    """A client's request, with the server's fencing token at the time of its arrival."""
+    """A client's request. ``token`` is the fencing token that the server had when the request arrived."""
 
     token: int
     address: Frames
@@ -141,7 +141,8 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
     async def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
         """Reply to each request with ``handle(request, fencing_token)``, one at a time, until cancelled.
 
-        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        If the handler raises an exception, it is logged and sent to the client as ``HandlerFailed``. Set
+        ``raise_errors`` to propagate the exception instead.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         while True:
@@ -222,10 +223,11 @@ class ServerStatus(NamedTuple):
 _STATUS: Final = struct.Struct(">c3Q")
 _LETTERS: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
 _STATES: Final = {letter: state for state, letter in _LETTERS.items()}
-# A server that was active before its process was suspended sends a claim, to become active again. A claim consists of
-# the letter ``C`` and the sender's status number.
+# A claim is a message that asks for the active role back. A formerly active server sends it when its process resumes
+# after a suspension. The message consists of the letter ``C`` and the sender's ``ServerStatus.number``.
 _CLAIM: Final = struct.Struct(">cQ")
-HIGHEST: Final = 2**62  # Larger tokens are rejected, so that later tokens cannot overflow.
+# Incoming tokens must be below this limit, so that incrementing them cannot overflow 64 bits.
+HIGHEST: Final = 2**62
 
 
 def encode_status(status: ServerStatus) -> list[bytes]:
@@ -281,9 +283,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     Fencing tokens derive from the Unix time ``started_at_ms``, so they increase across restarts.
 
-    Set ``holds_data`` if the active server has data that its peer may lack, such as the Clone pattern's map. If such a
-    server's process is suspended and then resumes, it reclaims the active role, unless the peer has taken over. This
-    also applies if both servers were suspended.
+    Set ``holds_data`` if the active server has data that its peer may lack, as in the Clone pattern. The server then
+    reclaims the active role after its process was suspended, unless the peer has taken over. If both servers were
+    suspended, the one that was active last gets the role.
     """
 
     def __init__(
@@ -407,9 +409,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both servers claim the active role, but the peer was active last, because it issued the highest token.
-            # (The primary's numbers are even, and the backup's are odd.) Withdraw this server's claim by changing its
-            # status number: a claim is valid only for the number that it names.
+            # Both servers claim the active role. The parity of the highest token shows that the peer issued it, so the
+            # peer was active last and wins. Taking a new status number withdraws this server's claim.
             self._claims = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)
@@ -429,8 +430,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             is_later = self.state is BinaryStarState.ACTIVE and peer.token > self.token
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
-            # An active server stays active. An inactive server may take over only after the peer has echoed its current
-            # status number, because an older heartbeat may no longer show the peer's real state.
+            # An active server stays active. An inactive server must not take over because of a stale heartbeat. A
+            # heartbeat is stale if it does not echo this server's current status number.
             return None
         if self._claims != self._is_claimed_by(peer):
             yields = self._claims
@@ -487,7 +488,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now
         status = ServerStatus(self.state, self.token, self._number, self._peer_number)
-        # The claim is a separate message, because earlier versions would reject a status with an extra field.
+        # A claim to the active role is a separate message, because older versions reject a status with extra fields.
         claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._claims else []
         return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
 

@@ -69,7 +69,7 @@ GOALS = (
 
 
 def offer(channel: Channel, job: Job) -> None:
-    """Run a candidate for the singleton, which logs each of its starts to a file."""
+    """Run a node that offers to host the singleton. The singleton appends a line to a file whenever it starts."""
     run_on_loop(job.loop, _offer(channel, job))
 
 

@@ -4,7 +4,7 @@ Run: ``python perf/state_soak.py --nodes 3 --seconds 600``. SIGTERM ends the fau
 
 Eight clients read, write, compare-and-set, run transactions and take a lock, and record every call. Meanwhile, faults
 hit the leader, a random node or a majority. Each node is a process with default settings, and restarts at once when it
-is killed. Partitions need root and ``ip`` for network namespaces. Otherwise, nodes are suspended instead.
+is killed. Partitions need root and the ``ip`` program. If either is missing, nodes are suspended instead.
 
 At the end, all nodes must serve, and ``zmesh.testing.histories`` checks the history. STRONG and QUORUM keys must be
 linearizable, and transactions strictly serializable. No acknowledged write may be lost or applied twice, and the lock
@@ -62,8 +62,8 @@ from zmesh.testing.histories import (
 
 # -- a network namespace for each node ---------------------------------------------------------------------------------
 
-# Namespaces need root and the program ``ip`` (Debian: iproute2); without them all nodes are on loopback.
-# ``tests/support/namespaces.py`` does the same for tests.
+# Creating namespaces requires root and the ``ip`` program (Debian: iproute2). If either is missing, all nodes use the
+# loopback interface.
 
 PORT: Final = 7650
 IP: Final = shutil.which("ip", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
@@ -132,7 +132,7 @@ def _ip(*arguments: str) -> None:
 
 READY_POLL_S: Final = 0.1
 MAX_UNEXPECTED_EXITS: Final = 10
-# After the faults, the nodes have this long to serve again, which allows for a busy machine.
+# The nodes must recover within this time after the last fault. The limit is generous, in case the machine is busy.
 END_S: Final = 180.0
 
 
@@ -334,7 +334,7 @@ class HistoryChecker:
         return len(held), twice, sum(call.result == "refused" for call in held)
 
     def guarded(self) -> tuple[int, int]:
-        """Return the number of writes to the fenced counter, and how many did not increase it by exactly one."""
+        """Return ``(writes, lost_updates)`` for the counter that clients increment while they hold a lock."""
         before, writes, lost = 0, 0, 0
         for step in self._guarded:
             if step.is_write:

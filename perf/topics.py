@@ -1,10 +1,12 @@
-"""Compares typed topics with nats-py, between clients that are attached to one node.
+"""Compares zmesh's typed topics with nats-py. All zmesh clients attach to one node.
 
 Run: ``python perf/topics.py``. NATS is downloaded into ``build/rivals``, unless you pass ``--rival none``.
 
-The benchmark measures scripts that publish one event and exit, the rate of 64 B events, and the rate and memory use of
-720p arrays. nats-py encodes its 64 B events with msgspec. Scripts start as in ``clients.py``. The benchmark reads
-/proc, so it needs Linux.
+The benchmark reads /proc, so it needs Linux. It measures:
+
+- the run time of scripts that publish one event and exit;
+- the throughput of 64-byte events, which the nats-py scripts encode with msgspec;
+- the throughput and memory use of 720p video frames, sent as NumPy arrays.
 """
 
 from __future__ import annotations
@@ -109,11 +111,7 @@ asyncio.run(main())
 
 @contextlib.contextmanager
 def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
-    """Run a program until the block ends.
-
-    The first two items of ``system.script`` are the publisher's and the subscriber's source code. Any further items are
-    passed to the program as arguments.
-    """
+    """Run the Python source ``program`` in a subprocess, and kill the subprocess when the ``with`` block ends."""
     with system.start("-c", program, str(count), *system.script[2:]) as process:
         try:
             yield process
@@ -122,7 +120,11 @@ def _started(system: System, program: str, count: int) -> Iterator[subprocess.Po
 
 
 def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[float, float]:
-    """Return the seconds until all publishers have exited, and the events per second at the subscriber."""
+    """Run one subscriber, and several publishers that send ``each`` events apiece.
+
+    ``value`` is source code that defines the event. Returns the publishers' run time in seconds, and the events
+    received per second.
+    """
     total = publishers * each
     with contextlib.ExitStack() as stack:
         subscriber = stack.enter_context(_started(system, value + system.script[1], total))
@@ -140,7 +142,10 @@ def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[f
 
 
 def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
-    """Measure the arrays per second, and the peak memory in each half of the run. A leak raises the second peak."""
+    """Publish ``count`` video frames as NumPy arrays, and add the throughput and peak memory to ``values``.
+
+    Peak memory is measured separately for each half of the run, to reveal leaks.
+    """
     samples = []
     with _started(zmesh, FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
         first_line(subscriber)

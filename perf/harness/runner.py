@@ -65,14 +65,14 @@ class Job:
 
     role: str
     count: int  # messages or requests that are measured
-    # This is the payload size in bytes. Receivers recognize warm-up messages by their being one byte shorter.
+    # This is the payload size in bytes. Warm-up messages are one byte shorter, so that receivers can recognize them.
     size: int
     warmup: int  # messages or requests before the clock starts
     in_flight: int = 1  # requests open at a time
     subscribers: int = 0
     rules: int = 0  # size of the access policy, or 0 for no policy
     number: int = 0  # the index among the processes with the same ``role``
-    # Some roles can run several workloads, and choose among them by this name.
+    # This selects the workload, if the process can run more than one.
     pattern: str = ""
     transport: str = UNIX
     loop: str = ""  # "uvloop", "asyncio", or "" for a process without an event loop
@@ -80,7 +80,8 @@ class Job:
     listen: str = "tcp://127.0.0.1:0"
     address: str = ""  # where the other process listens
     server_key: str = ""
-    duration_s: float = 0.0  # the sender stops after this long, even before ``count``; 0 for no limit
+    # The sender stops after this many seconds, even if it has not sent ``count`` messages. 0 means no limit.
+    duration_s: float = 0.0
 
     def batches(self, count: int, batch: int = 0) -> Iterator[int]:
         """Split ``count`` operations into batches, and stop early after ``duration_s``.
@@ -96,11 +97,9 @@ class Job:
                 return
 
     def at_home(self, home: str) -> Job:
-        """Return a copy with the given home directory."""
         return replace(self, home=home)
 
     def numbered(self, number: int) -> Job:
-        """Return a copy with the given index."""
         return replace(self, number=number)
 
     def shares(self, count: int) -> list[int]:
@@ -148,7 +147,7 @@ class Channel:
         return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
 
     async def until_ended(self) -> None:
-        """Wait until the script stops this process. Other processes may need its acknowledgements until then."""
+        """Wait until the script stops this process. Exiting earlier could leave received messages unacknowledged."""
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
@@ -203,9 +202,9 @@ _script_ends: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
 @contextlib.contextmanager
 def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]:
-    """Import ``modules``, and within the block, start the child processes for ``roles`` by forking.
+    """Within the ``with`` block, start the child processes for ``roles`` by forking.
 
-    Starting a new Python interpreter would take longer than a short run.
+    Forking is much faster than starting a new interpreter. ``modules`` are imported first, so children inherit them.
     """
     for module in modules:
         with contextlib.suppress(ImportError):
@@ -308,7 +307,7 @@ class Stopwatch:
         self._thread_started_ns = time.thread_time_ns()
 
     def values(self) -> dict[str, float]:
-        """Return the CPU time of the process, also as a percentage of one core, and of the calling thread."""
+        """Return the CPU time used by the process and by the calling thread. ``cpu_percent`` is 100 for one core."""
         cpu_ns = time.process_time_ns() - self._cpu_started_ns
         thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
         percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
@@ -509,12 +508,13 @@ class Contender:
     measure: Callable[[], Measured] = field(compare=False)
     loop: str = ""  # the name of the event loop, or "" for none
     transport: str = ""  # may be empty if all contenders use the same transport
-    is_detail: bool = False  # a baseline that the short table of ``Summary`` leaves out
+    # If this is true, the contender appears only with ``--details`` or ``--json``.
+    is_detail: bool = False
 
     def is_rival_of(self, ours: Contender) -> bool:
-        """Return whether this contender is a fair baseline for ``ours``.
+        """Return whether this contender is a fair baseline for the zmesh configuration ``ours``.
 
-        A baseline uses the same event loop or none, and is encrypted exactly if ``ours`` is.
+        The baseline must use the same event loop, or none. Both contenders must be encrypted, or both unencrypted.
         """
         is_alike = (self.transport in ENCRYPTED) == (ours.transport in ENCRYPTED)
         return self.system != OURS and self.loop in ("", ours.loop) and is_alike
@@ -557,7 +557,7 @@ class Results:
         self._runs: dict[str, dict[Contender, list[Measured]]] = {}
 
     def wants(self, case: str) -> bool:
-        """Return whether ``--case`` selects the case, and remember its name for the error message."""
+        """Return whether ``--case`` selects ``case``. The name is saved, so that ``finish`` can list valid cases."""
         self._offered[case] = None
         return is_selected(case, self._options.case)
 
@@ -576,7 +576,7 @@ class Results:
         """Called before each run, for subclasses that show progress."""
 
     def add(self, case: str, contender: Contender, measured: Measured) -> None:
-        """Record one run. The n-th run of one contender pairs with the n-th of another."""
+        """Record the measurements of one run. Add runs in order, because ratios compare runs with the same index."""
         self._runs.setdefault(case, {}).setdefault(contender, []).append(measured)
 
     def figure_rows(self, case: str) -> Iterator[Row]:
@@ -673,7 +673,7 @@ def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> ar
 
 
 def run_interleaved(results: Results, case: str, contenders: Sequence[Contender], runs: int) -> None:
-    """Measure all contenders in ``runs`` rounds, and print the case. Each round starts with the next contender."""
+    """Measure each contender ``runs`` times, and print the results. The order of the contenders rotates each round."""
     for number in range(runs):
         first = number % len(contenders)
         measured = {}

@@ -62,8 +62,10 @@ class Table:
 class Workload:
     """One case, and the systems that run it."""
 
-    case: str  # for --case and JSON
-    label: str  # for tables and charts
+    # ``--case`` and the JSON output use this name.
+    case: str
+    # Tables and charts show this name.
+    label: str
     table: Table
     contenders: Sequence[Contender]
 
@@ -229,7 +231,7 @@ class Summary(Results):
             print(f"Wrote the chart to {path}")
 
     def _panels(self) -> Iterator[chart.Panel]:
-        """One panel per case. Cases without a baseline have a single bar each, so they share a panel."""
+        """Yield one chart panel per workload. Workloads without a baseline share panels."""
         for table, group in groupby(self._workloads.values(), lambda each: each.table):
             workloads = list(group)
             if all(len(each.contenders) == 1 for each in workloads):
@@ -240,7 +242,7 @@ class Summary(Results):
                 yield chart.Panel(title, list(self._bars(workload)))
 
     def _panels_without_baseline(self, table: Table, workloads: list[Workload]) -> Iterator[chart.Panel]:
-        """Draw the percentiles of a single case in one panel. Otherwise, draw one panel per metric."""
+        """Yield one chart panel per metric. If there is only one latency workload, its percentiles share a panel."""
         first = workloads[0]
         ours = first.contenders[0]
         title = f"{_title(table)}: {self._options.peer or 'this machine'}, {self._transport(ours)}"
@@ -262,7 +264,7 @@ class Summary(Results):
 
 
 def _ours(workload: Workload) -> list[Contender]:
-    """The contenders of zmesh, with the default transports before TLS."""
+    """Return the workload's zmesh configurations. Those that use TLS come last."""
     return sorted((each for each in workload.contenders if each.system == OURS), key=lambda each: each.transport == TLS)
 
 

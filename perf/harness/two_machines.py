@@ -46,8 +46,7 @@ ECHO = "perf.echo"
 FAN_OUT = "perf.fan-out"
 DURATION_S = 2.0  # length of a run with --scale 1
 DISCOVERY_S = 15.0
-# Wait up to this long for the link to switch to TLS. It uses ZeroMQ until both nodes have created their TLS
-# certificates.
+# Wait up to this long for the link to switch from ZeroMQ to TLS. Both nodes must first create their TLS certificates.
 UPGRADE_S = 5.0
 BURST_BYTES = 16_384  # bytes sent between two checks of the time limit
 POLL_S = 0.05
@@ -60,7 +59,7 @@ CONNECTIONS = {"unix": UNIX, "tls": TLS}
 
 
 class Target(NamedTuple):
-    """The measuring agent, and the agents of the ``--serve`` process."""
+    """The local agent that sends the benchmark's messages, and the ids of the remote agents that receive them."""
 
     agent: zmesh.Agent
     node_id: str
@@ -101,7 +100,7 @@ def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -
 
 
 def run(options: argparse.Namespace, cases: Sequence[RemoteCase], subscribers: int = 0) -> int:
-    """Serve or measure. Returns the exit code. Raises ``SideFailed``."""
+    """Run the ``--serve`` or ``--peer`` side, and return the exit code. Raises ``SideFailed`` on a network error."""
     (loop,) = loop_names(options.loop)
     try:
         if options.serve:
@@ -148,10 +147,10 @@ async def _serve(loop: str) -> None:
 
 
 def subscribe(channel: Channel, job: Job) -> None:
-    """Count published messages.
+    """Run a subscriber that counts published messages.
 
-    The publisher ends a run by publishing a unique marker, and then sends the same marker as a request. The reply is
-    the number of messages that arrived before the published marker, or empty if it has not arrived yet.
+    To read the count, the publisher publishes a unique marker, and then sends the same marker as a request. The reply
+    is the number of messages received before the marker. An empty reply means that the marker is still in flight.
     """
     received = 0
     counts: dict[bytes, bytes] = {}

@@ -46,10 +46,10 @@ NEWCOMER_POLL_S: Final = 0.05
 
 
 class Observer:
-    """The messages that wait for one observer, and the counts of those that it has skipped.
+    """Buffers the messages for one observing agent, and counts the messages that were skipped.
 
-    Messages are skipped in two places: at the publisher if the link is too slow, and here if the reader is. Frames are
-    decoded only when the reader gets to them.
+    The publisher skips messages if the link is too slow. This class skips messages if the caller of ``read`` is too
+    slow. Frames stay encoded until they are read.
     """
 
     def __init__(self, runtime: NodeRuntime, members: LocalMembers, agent_id: int, request: ObserveRequest) -> None:
@@ -61,7 +61,7 @@ class Observer:
         self._queue: SkippingQueue[tuple[Origin, ObservedFrame] | AgentMessage] = SkippingQueue()
         self._addressed: asyncio.Queue[AgentMessage] = asyncio.Queue()
         self._missed: dict[tuple[str, str | None], MissedMessages] = {}
-        # The number of the next message, by publishing node, its incarnation, and group.
+        # This maps (node id, incarnation, group) to the next expected message number.
         self._expected: dict[tuple[str, int, str], int] = {}
         self._forbidden: set[tuple[str, int, str]] = set()
         self._wakeup = asyncio.Event()
@@ -88,11 +88,10 @@ class Observer:
         self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.SUBSCRIBE, key[2]))
 
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
-        """Pass the messages in the agent's mailbox on to the observer's reader.
+        """Queue the messages from the agent's mailbox, so that ``read`` yields them too.
 
-        The mailbox gets broadcasts, durable messages, and messages from nodes that are too old to support observers. If
-        the reader is slow, these may be skipped. Messages sent directly to the agent are never skipped, and neither are
-        durable messages if ``keeps_durable`` is set.
+        Messages sent directly to the agent are never skipped. ``keeps_durable`` gives durable messages the same
+        guarantee. Other messages, such as broadcasts, may be skipped if the caller of ``read`` is slow.
         """
         async for message in mailbox:
             is_direct = message.group is None and message.to_agent is not None
@@ -120,7 +119,7 @@ class Observer:
         self.add_missed(MissedMessages(origin.node_id, origin.group, messages, first_id, was_forbidden))
 
     def add_missed(self, missed: MissedMessages) -> None:
-        """Count skipped messages by publisher and group, until the reader is told about them.
+        """Count skipped messages per publisher and group, so that ``read`` can report them.
 
         Once there are ``MAX_GROUPS`` counters, further messages are counted under the wildcard ``>`` (any group).
         """
@@ -132,7 +131,10 @@ class Observer:
         self._wakeup.set()
 
     async def read(self) -> AsyncGenerator[AgentMessage | MissedMessages, None]:
-        """Yield the messages. A count of skipped messages comes before the next message of its publisher and group."""
+        """Yield the observed messages, and a ``MissedMessages`` for any that were skipped.
+
+        A gap is reported before the next message from the same publisher and group.
+        """
         numbers = count(1)
         while not self._is_closed:
             if not self._addressed.empty():
@@ -186,10 +188,10 @@ class Observer:
 
 
 class Observers:
-    """This node's observers: agents that watch groups without slowing their publishers.
+    """This node's observers: agents that watch groups without slowing the publishers.
 
-    Older zmesh versions do not support observers. For publishers that run one, this node falls back to ordinary
-    subscriptions to the observed groups, which ``members`` tracks.
+    If a publisher's zmesh version is too old to support observers, this node uses ordinary subscriptions instead.
+    ``members`` tracks which agents observe which groups.
     """
 
     def __init__(self, plane: DataPlane, unicast: UnicastChannel) -> None:

@@ -1,4 +1,4 @@
-"""Receives what peers publish to groups and as broadcasts, and delivers it to the agents of this node."""
+"""Receives group messages and broadcasts from peers, and delivers them to this node's agents."""
 
 from __future__ import annotations
 
@@ -74,10 +74,10 @@ logger = logging.getLogger("zmesh.publish")
 COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
-# This limits the topics that a peer can make this node track. It is twice the number that a node may publish to.
+# This node tracks at most this many topics per peer. A well-behaved peer publishes to at most half as many.
 MAX_TOPICS_PER_PEER: Final = 20_000
-# Once this node tracks this many topics of one peer, it evicts the idle ones. A peer can use only 10,000 groups at
-# once, so some of the topics must be unused by then.
+# Once this node tracks this many topics of one peer, it evicts the idle ones. Some must be idle, because a peer can
+# publish to only 10,000 topics at once.
 CROWDED_FEEDS: Final = 12_000
 # A subscription must be idle for this long before it is evicted, so that its last control messages have time to arrive.
 IDLE_FEED_S: Final = 2.0
@@ -86,10 +86,10 @@ IDLE_FEED_S: Final = 2.0
 class Subscriptions:
     """This node's subscriptions to all peers.
 
-    There is one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed's
-    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out its
-    effects: it delivers frames through ``LocalMembers``, reports positions and requests repairs. An agent that joins
-    late and wants earlier messages first gets them by a ``RetainedReplay``.
+    There is one ``PeerSubscription`` per peer, and one ``TopicFeed`` per peer and group. Each feed has a state machine,
+    ``TopicSubscriber``, that orders frames and detects gaps. This class does the I/O: it delivers frames to local
+    agents, sends acknowledgements and requests retransmissions. A ``RetainedReplay`` fetches earlier messages for an
+    agent that joins late.
     """
 
     def __init__(
@@ -103,10 +103,10 @@ class Subscriptions:
         unicast: UnicastChannel,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
-        """``tree_position(node_id, incarnation)`` returns the number of the next broadcast expected from a peer.
+        """``tree_position(node_id, incarnation)`` returns the next broadcast number to expect from a peer, or None.
 
-        When broadcasts switch from the trees to PUB/SUB, the new subscription starts at that number. The callback
-        returns None if the trees have delivered no broadcast from the peer.
+        A large mesh forwards broadcasts along spanning trees instead of using PUB/SUB. When the mesh switches back to
+        PUB/SUB, each new subscription starts at that number.
         """
         self._runtime = runtime
         self._links = links
@@ -114,7 +114,7 @@ class Subscriptions:
         self._conflating_subscribers = conflating_subscribers
         self._observers = observers
         self._tree_position = tree_position
-        # This is false in a large mesh, where broadcasts arrive along trees instead of through subscriptions.
+        # This is false in a large mesh, where nodes forward broadcasts to each other instead of subscribing to them.
         self._hears_broadcasts = True
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
@@ -149,10 +149,10 @@ class Subscriptions:
         supports_conflation: bool,
         supports_observers: bool,
     ) -> None:
-        """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
+        """Subscribe to a peer's messages. If ``address`` is None, the connection is made once an address is found.
 
-        ``supports_conflation`` is False if the peer's version of zmesh predates ``newest=True``. Such a peer sends
-        every message, and this node drops the superseded messages itself.
+        ``supports_conflation`` is False if the peer is too old to support ``newest=True`` subscriptions. Such a peer
+        sends every message, and this node drops the superseded messages itself.
         """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
@@ -171,8 +171,8 @@ class Subscriptions:
             supports_observers,
         )
         self._announce_observers(peer)
-        # Subscribe to broadcasts last, which ``reversed`` ensures. When a publisher sees the subscription to
-        # broadcasts, it assumes that all of this node's group subscriptions have arrived.
+        # ``reversed`` puts the broadcast topic last. When a publisher sees the subscription to broadcasts, it assumes
+        # that all of this node's group subscriptions have arrived.
         for topic in (
             *self._conflating_subscribers.by_topic,
             *reversed(self._members.topics),
@@ -201,13 +201,13 @@ class Subscriptions:
         return [confirmed]
 
     def announce_observers(self) -> list[asyncio.Event]:
-        """Tell all peers which groups local agents observe. Returns the confirmation events of the live peers."""
+        """Tell all peers which groups local agents observe. Returns events that are set as the live peers confirm."""
         return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
 
     def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
-        """Return the membership tables of the local agents that get messages through the subscription to a peer.
+        """Return the tables of local agents that receive a peer's messages through ordinary subscriptions.
 
-        Observers normally have a separate protocol. Their table is included only if the peer is too old to support it.
+        Observers use ordinary subscriptions only if the peer is too old to support the observer protocol.
         """
         peer = self.peers.get(node_id)
         return (self._members,) if peer is None or peer.supports_observers else (self._members, self._observers.members)
@@ -227,7 +227,7 @@ class Subscriptions:
         return feed
 
     def peer_away(self, node_id: str) -> None:
-        """Stop waiting for the answers of a peer that is dead or has left, until ``connect`` is called again."""
+        """Stop waiting for a dead or departed peer to confirm subscriptions. Calling ``connect`` undoes this."""
         peer = self.peers.get(node_id)
         if peer is not None:
             peer.go_away()
@@ -245,7 +245,10 @@ class Subscriptions:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
 
     def reconnected(self, node_id: str) -> None:
-        """Renew wildcard and ``newest=True`` subscriptions, whose requests may be lost with the old connection."""
+        """Renew the wildcard and ``newest=True`` subscriptions after a reconnect, in case the peer has lost them.
+
+        The peer treats a POSITION message as a request to subscribe.
+        """
         peer = self.peers.get(node_id)
         if peer is None:
             return
@@ -262,7 +265,7 @@ class Subscriptions:
         self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
-        """Resubscribe at each peer that may have ended a subscription because a policy forbade the group."""
+        """Apply a new access policy, and retry the subscriptions that peers may have ended as forbidden."""
         may = self._runtime.access.may_here
         for peer in self.peers.values():
             for feed in peer.feeds.values():
@@ -283,7 +286,7 @@ class Subscriptions:
         return [(node_id, incarnation, position) for node_id, incarnation, position in positions if position]
 
     def start_broadcasts(self) -> None:
-        """Subscribe to broadcasts again, from the position that the trees have reached."""
+        """Subscribe to every peer's broadcasts again, starting after the last broadcast received from that peer."""
         self._hears_broadcasts = True
         for peer in self.peers.values():
             self._subscribe(peer, BROADCAST_TOPIC)
@@ -303,7 +306,7 @@ class Subscriptions:
         for peer in self.peers.values():
             if is_observer and peer.supports_observers:
                 continue
-            # This node may already subscribe to the group, for another agent or for another pattern of this agent.
+            # A matching subscription exists if some local agent already receives the group.
             for feed in peer.feeds.values():
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
@@ -315,14 +318,14 @@ class Subscriptions:
         return [feed for peer, feed in feeds if not peer.is_away]
 
     def stop_replays(self, agent_id: int) -> None:
-        """Stop the replays of an agent that has left a group, for topics that it no longer receives."""
+        """Stop fetching retained messages for the groups that an agent has left."""
         is_received_by = self._members.is_received_by
         self.replays.drop([r for r in self.replays.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
 
     def unsubscribe_unused(self, topic: bytes) -> list[str]:
-        """Unsubscribe from the topics that are no longer needed after the last local agent has left ``topic``.
+        """End the subscriptions that became unused when the last local agent left ``topic``.
 
-        Returns the live peers, which must be notified.
+        Returns the node ids of the live peers.
         """
         for peer in self.peers.values():
             peer_topic = peer.topic_for(topic)
@@ -434,14 +437,13 @@ class Subscriptions:
         """Process a publisher's control message about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
         if peer is None and control.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
-            # The publisher still treats this node as a subscriber, so it has missed the UNSUBSCRIBED. Repeat it.
+            # The publisher still treats this node as a subscriber, so send UNSUBSCRIBED again.
             self.decline_broadcasts(node_id, control.incarnation)
         if peer is None or peer.incarnation != control.incarnation:
             return
         feed = peer.feeds.get(control.topic) or self._subscribe_by_pattern(peer, control.topic)
         if feed is None:
-            # This node has unsubscribed, and that control message was lost. Repeat it, or the publisher will wait for
-            # this node.
+            # This node is not subscribed. Send UNSUBSCRIBED again, so that the publisher does not wait for this node.
             link = self._links.link_to_node(node_id)
             link.add_topic_control(TopicControl(TopicControlKind.UNSUBSCRIBED, control.topic, control.incarnation, 0))
             return
@@ -502,9 +504,9 @@ class Subscriptions:
     def _apply(
         self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
     ) -> None:
-        """Carry out the actions that a subscription's state machine has returned, such as delivering a frame.
+        """Carry out the effects that a subscription's state machine has returned, such as delivering a frame.
 
-        ``expected`` is the next message number before these actions. It is used to identify lost messages.
+        ``expected`` is the number of the first message that the effects cover. It is used to identify lost messages.
         """
         for effect in effects:
             if isinstance(effect, Deliver):
@@ -554,7 +556,7 @@ class Subscriptions:
                     feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
-        """Request the retained messages published while the policy forbade the group, for agents that want them."""
+        """Request the retained messages that agents missed while the access policy forbade the group."""
         feed.was_forbidden = False
         for agent_id, last in self._members.retained_wanted(feed.topic).items():
             self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
@@ -591,20 +593,20 @@ class Subscriptions:
             self.report_later(feed)
 
     def tick(self, now: float) -> float:
-        """Find the publish sockets of peers, and repeat unanswered requests. Returns when to call this again."""
+        """Retry pending connections and unanswered requests. Returns the time at which to call this again."""
         due = min(self.replays.tick(now), self._members.slow_consumers.tick(now))
         return min([due, *(peer.tick(now) for peer in self.peers.values())])
 
 
 # -- one peer ----------------------------------------------------------------------------------------------------------
 #
-# A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
-# first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
+# A node subscribes to a peer's groups first, and to the peer's broadcasts last. The peer waits for the broadcast
+# subscription before it starts publishing. This order ensures that the node does not miss the first group messages.
 
 # An unconfirmed subscription is retried with this backoff.
 ASK_AGAIN: Final = Backoff(0.2, 2.0)
-# A node subscribes to a peer's broadcasts once the peer has confirmed its group subscriptions, or after this timeout.
-# The timeout is needed because a peer with too many topics never confirms them.
+# A node waits up to this long for a peer to confirm the group subscriptions, and then subscribes to broadcasts anyway.
+# A peer that has too many topics never sends the confirmations.
 GROUPS_FIRST_S: Final = 1.0
 
 
@@ -616,10 +618,10 @@ class _Unanswered(Struct):
 
 
 class PeerSubscription:
-    """The connection to the publish socket of one incarnation of a peer, made once the peer's address is known.
+    """This node's connection to the PUB socket of one peer process.
 
-    A ZeroMQ subscription has no acknowledgement, so the publisher confirms each one over the link. Until then it is
-    repeated with exponential backoff. After a reconnect, each subscription continues where it stopped.
+    ZeroMQ does not acknowledge subscriptions, so the peer confirms each one over the link. This node retries
+    unconfirmed subscriptions with exponential backoff. After a reconnect, each subscription continues where it stopped.
     """
 
     def __init__(
@@ -634,7 +636,7 @@ class PeerSubscription:
         supports_conflation: bool,
         supports_observers: bool,
     ) -> None:
-        """``received`` gets each frame. ``report_later`` schedules the acknowledgement of handled messages."""
+        """``received`` is called with each incoming frame. ``report_later`` schedules an acknowledgement."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.supports_conflation = supports_conflation
@@ -643,8 +645,8 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
-        # Subscriptions that stay idle between two checks are evicted. ``idle`` maps each topic that was idle at the
-        # last check to its next expected message number. The next check runs no earlier than ``idle_until``.
+        # A subscription is evicted if two consecutive checks find it idle at the same message number. ``idle`` holds
+        # those numbers from the last check, by topic. ``idle_until`` is the earliest time for the next check.
         self.idle: dict[bytes, int | None] = {}
         self.idle_until = 0.0
         # A subscription request for each of these topics has been sent to the peer's current address.
@@ -675,7 +677,8 @@ class PeerSubscription:
             return
         try:
             self._subscription = self._runtime.transports.new_subscription(self.address, partial(self._received, self))
-        except OSError as error:  # no descriptors are left; the next tick tries again
+        except OSError as error:
+            # The process has run out of file descriptors. ``tick`` will try again.
             self._runtime.cannot_connect(self.node_id, error)
             return
         self._groups_first_until = self._runtime.clock() + self._runtime.with_min_wait(GROUPS_FIRST_S)
@@ -687,13 +690,16 @@ class PeerSubscription:
         self.ask_for_broadcasts()
 
     def go_away(self) -> None:
-        """Stop waiting for the answers of a peer that is dead or has left."""
+        """Mark the peer as dead or departed, and wake the tasks that wait for it to confirm a subscription."""
         self.is_away = True
         for feed in self.feeds.values():
             feed.answered.set()
 
     def topic_for(self, topic: bytes) -> bytes:
-        """Return the topic to subscribe to: the ordinary one, if the peer does not support ``newest=True``."""
+        """Return the form of ``topic`` that this peer supports.
+
+        An older peer has no conflated (``newest=True``) topics, so the group's regular topic is used instead.
+        """
         return topic if topic[0] != CONFLATED or self.supports_conflation else topic_of(group_of(topic))
 
     def subscribe(self, topic: bytes) -> TopicFeed:
@@ -753,19 +759,23 @@ class PeerSubscription:
         return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
-        """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
+        """Return whether the policy forbids subscribing to ``topic``. Retries would only fill the peer's audit log."""
         group = group_of(topic)
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
     def ask_again(self) -> None:
-        """Retry all subscriptions until the peer confirms them. The confirmations also reveal missed messages."""
+        """Send all subscription requests again, and retry until the peer confirms them.
+
+        Each confirmation carries the peer's current message number, so this node also detects missed messages.
+        """
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
-        """Return an event that the caller sets once the peer knows which groups local agents observe.
+        """Delay the subscription to broadcasts until the caller sets the returned event.
 
-        Until then, this node delays subscribing to broadcasts, which the peer takes as the signal to start publishing.
+        The peer starts publishing when it sees that subscription. So the caller must first tell the peer which groups
+        local agents observe.
         """
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
@@ -832,7 +842,7 @@ class TopicFeed:
         clock: Callable[[], float],
         supports_conflation: bool,
     ) -> None:
-        # This is true if the publisher supports ``newest=True``, and so drops superseded messages before sending.
+        # This is true if the publisher can drop superseded messages for subscribers that use ``newest=True``.
         self.supports_conflation = supports_conflation
         self.is_subscribed = True
         self.node_id = node_id
@@ -840,12 +850,12 @@ class TopicFeed:
         self.topic = topic
         self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
         self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
-        # This maps the id of each agent that is still fetching retained messages to that transfer.
+        # These are the transfers of retained messages that are in progress, keyed by agent id.
         self.replays: dict[int, RetainedReplay] = {}
         self.is_confirmed = False  # the publisher has answered the subscription
         # ``join`` waits for this event, which is set when the publisher confirms the subscription or goes away.
         self.answered = asyncio.Event()
-        # This is true if a policy has forbidden the group, and the messages published meanwhile are still missing.
+        # This is set when the access policy forbids the group. It stays set until the missed messages are handled.
         self.was_forbidden = False
         self._report_later = report_later
         self._clock = clock
@@ -866,17 +876,18 @@ class TopicFeed:
         self.is_subscribed = False
 
     def hold(self, size: int, agents: int) -> None:
-        """Count ``size`` bytes that handlers or queues still hold. ``agents`` is the number of local receivers."""
+        """Record that ``size`` more bytes are delivered but unhandled. ``agents`` is the number of local receivers."""
         self.subscriber.handlers = agents or 1
         self.subscriber.held_bytes += size
         if self._full_since == inf and self.subscriber.is_full:
             self._full_since = self._clock()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the publisher has been blocked for ``wait_s``, and the agent that holds ``credit`` is a cause.
+        """Return whether the agent that holds ``credit`` is blocking the publisher. All of these must be true:
 
-        An agent is a cause if its unhandled bytes are at least half the average of the local receivers, and it has had
-        a backlog for half of ``wait_s``.
+        - The publisher has been blocked for ``wait_s``.
+        - The agent has had a backlog for half of ``wait_s``.
+        - The agent's backlog is at least half as large as that of the average local receiver.
         """
         is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
         return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
@@ -886,7 +897,7 @@ class TopicFeed:
 
 
 class RetainedReplays:
-    """The transfers of retained messages to this node's late-joining agents that are in progress."""
+    """Tracks the replays in progress. A replay fetches retained messages for a local agent that joined late."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
@@ -935,7 +946,7 @@ class RetainedReplays:
             self._finish(replay)
 
     def drop(self, replays: Iterable[RetainedReplay], *, is_closed: bool = False) -> None:
-        """Drop the replays of agents that have left the group or, with ``is_closed``, were closed."""
+        """Cancel replays whose agents have left the group. Set ``is_closed`` if the agents were closed."""
         for replay in list(replays):
             self._open.pop(replay, None)
             replay.drop(is_closed=is_closed)
@@ -1039,7 +1050,7 @@ class RetainedReplay:
         self.machine.released(size)
 
     def ask(self, now: float) -> None:
-        """Ask the publisher for the next page of retained messages, if that is due."""
+        """Ask the publisher for the next page of retained messages, if a request is due."""
         wanted = self.machine.handle_timeout(now)
         if wanted is not None:
             kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
@@ -1049,7 +1060,7 @@ class RetainedReplay:
     def deliver_deferred(self) -> None:
         """Deliver the live messages that were held back during the replay.
 
-        Call this from a loop callback: it may start handler tasks, which cannot be started from inside another task.
+        Call this from an event loop callback. Delivery may start handler tasks, which is not possible inside a task.
         """
         if self.feed.replays.get(self.agent_id) is not self:
             # The replay was dropped after this callback was scheduled.
@@ -1064,13 +1075,13 @@ class RetainedReplay:
 
     @property
     def retained_until(self) -> int:
-        """The message number below which even live messages are marked as retained, since they predate the join."""
+        """Live messages below this number are marked as retained, because they were sent before the agent joined."""
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Unregister this replay once the next live message, ``number``, has reached ``retained_until``.
+        """Unregister this replay if no more live messages need to be marked as retained.
 
-        Until then, live messages must pass through the replay, which marks them as retained.
+        ``number`` is the number of the next live message.
         """
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
@@ -1082,7 +1093,7 @@ class RetainedReplay:
         return 0 if mailbox is None else mailbox.deliver(batch)
 
     def drop(self, *, is_closed: bool) -> None:
-        """End this replay: the agent has left the group or, with ``is_closed``, was closed."""
+        """Cancel this replay, and discard the messages held back. If the agent was closed, report them as lost."""
         self.feed.replays.pop(self.agent_id, None)
         self.done.set()
         for batch in self._deferred.values():

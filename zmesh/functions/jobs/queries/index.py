@@ -29,7 +29,7 @@ from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
-# An unused index is dropped after this time, which is longer than Prometheus's scrape interval.
+# An unused index is dropped after this time. It is long enough to keep the index between two Prometheus scrapes.
 IDLE_S: Final = 150.0
 # If fewer than a quarter of the jobs match, sorting the matches is faster than scanning all jobs.
 SORT_DIVISOR: Final = 4
@@ -39,35 +39,34 @@ BATCH: Final = 5000
 MAX_LAG_S: Final = 1.0
 _TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
 _QUEUED: Final = _TAGS[JobState.QUEUED]
-# The index groups jobs into named sets, called buckets. Queued jobs with a start time or a backoff are in this bucket
-# instead of ``_QUEUED``, even after they become due.
+# The index groups jobs into named sets, called buckets. This bucket holds the queued jobs that have a start time or a
+# retry delay. They do not move to ``_QUEUED`` when they become due.
 _TIMED: Final = b"timed"
-# These buckets have the jobs that workers have declined to run. A blocked job is only in ``_BLOCKED``, and not also in
-# the bucket of its stored state.
+# These two buckets hold the jobs that a worker claimed but could not run. A job in ``_BLOCKED`` is left out of
+# ``_QUEUED`` and the other per-state buckets.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
-# Each of these buckets has the unfinished jobs that need a worker with a given storage format.
+# There is one bucket per job format version. It holds the unfinished jobs that need a worker for that version.
 _OF_FORMAT: Final = b"format %d"
-# A job's state alone decides its bucket, unless its record has one of these fields. So, for speed, a record is decoded
-# only if its bytes match this pattern. 0xA6 is MessagePack's prefix for a string of six bytes, and keeps
-# ``worker_format`` from matching.
+# This pattern finds the fields that affect a job's buckets. For speed, records without these fields are not decoded.
+# 0xA6 is MessagePack's prefix for a six-byte string. It keeps ``format`` from matching ``worker_format``.
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 
 class JobIndex:
     """Answers queries about the jobs of one function by state, owner, time and id.
 
-    The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query loads
-    all statuses into memory and starts a watch that keeps them current. The copy is dropped when it has not been used
-    for ``IDLE_S``. Statuses stay encoded: the first byte of each is the tag of its state.
+    The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query copies
+    all job records into memory, and a watch keeps the copy current. The copy is dropped after ``IDLE_S`` without a
+    query. Records stay encoded, because their first byte (the *tag*) already identifies the job's state.
     """
 
     def __init__(self, store: JobStore) -> None:
         self._store = store
         self._tasks = store.runtime.tasks
-        # This maps each status key to its store entry, with the oldest job first.
+        # This maps each job's key in the Raft store to its entry. The oldest job comes first.
         self._jobs: dict[str, KeyValue] = {}
-        # A bucket is a set of status keys. Its name is a state's tag, an owner, or one of the constants above.
+        # A bucket is a set of job keys. There are buckets per state, per owner, and for special cases like ``_TIMED``.
         self._buckets: dict[bytes | str, dict[str, None]] = {}
         # This is the total size of each owner's unfinished jobs.
         self._backlog_bytes = Counter[str]()
@@ -188,7 +187,10 @@ class JobIndex:
             )
 
     def _buckets_of(self, state: JobState) -> list[bytes]:
-        """Return the buckets that may contain jobs in this state. Without a worker, running jobs count as queued."""
+        """Return the names of the buckets that may contain jobs in ``state``.
+
+        If the function has no worker, jobs that are stored as running count as queued.
+        """
         if state is JobState.BLOCKED:
             return [_BLOCKED]
         if state is JobState.QUEUED:
@@ -232,7 +234,7 @@ class JobIndex:
                 self._is_used = False
                 await asyncio.wait([watch], timeout=IDLE_S)
             if watch.done():
-                # The error can be ignored here, because the next query gets it from the store.
+                # Ignore the watch's error. If the problem persists, the next query raises it.
                 with suppress(NetworkError):
                     watch.result()
         finally:
@@ -283,9 +285,9 @@ class JobIndex:
             self._buckets.setdefault(bucket, {})[entry.key] = None
 
     def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
-        """Add a job to the per-owner sizes and the due times (``sign=+1``), or remove it (``sign=-1``).
+        """Update ``_backlog_bytes`` and ``_due_times`` for a job, and return the names of the job's buckets.
 
-        Returns the names of the job's buckets.
+        ``sign`` is +1 when the job is added to the index, and -1 when it is removed.
         """
         buckets: tuple[bytes | str, ...] = (entry.value[:1],)
         record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
@@ -295,7 +297,7 @@ class JobIndex:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
         elif record.wakes_ms and buckets == (_QUEUED,):
             buckets = (_TIMED,)
-            # A job with a start time in the past has been due only since it was created.
+            # A job cannot be due before it was created, even if its requested start time is earlier.
             due_ms = max(record.wakes_ms, record.created_ms)
             position = bisect_right(self._due_times, due_ms)
             if sign > 0:

@@ -1,5 +1,5 @@
-"""A replay skips a recorded step, so it must repeat the changes that the step made to its arguments.
+"""A replay does not run a recorded step again, so it must reapply the step's changes to mutable arguments.
 
-- ``changes``: records what steps change in their arguments, and restores it.
-- ``edits``: the stored form of such a change.
+- ``changes``: records and reapplies these changes.
+- ``edits``: the stored form of a change.
 """

@@ -1,10 +1,9 @@
 """``ScopeClock``: keeps the time of a job or step, and decides when its code sees expired timers and finished threads.
 
-An expired timer or a finished thread is called a *wakeup*. Like a step's outcome, it can decide which branch a job
-takes. So the clock logs wakeups for the history. A replay repeats them at the same points, without waiting for any
-timer.
+An expired timer or a finished thread is called a *wakeup*. A wakeup can decide which branch a job takes, so the clock
+records wakeups in the job's history. A replay repeats them at the same points, without waiting for any timer.
 
-The recorded wakeups may not match the code: formats before 6 have none, and a deploy may add or move a timer. The
+That is not always possible. A deploy may add or move a timer, and job formats before version 6 record no wakeups. The
 replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
 """
 
@@ -18,19 +17,20 @@ from typing import Any, Final
 
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
 
-MICROSECONDS: Final = 1_000_000  # This is one second.
-# After an outcome, the code gets this many event loop iterations to react before it sees the next one. A result needs
-# two iterations to pass each level of ``gather``, ``wait`` or ``wait_for``, and a cancellation needs one.
+# This is the number of microseconds per second.
+MICROSECONDS: Final = 1_000_000
+# A job gets this many event loop iterations to react to one result or timer before the next is delivered. Each nested
+# ``gather``, ``wait`` or ``wait_for`` takes two iterations to pass on a result, and one to pass on a cancellation.
 SETTLE_TICKS: Final = 24
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-# This kind of wakeup is a timer that the job's code sets with ``call_later`` or ``call_at``. Any kind other than
-# ``SLEEP``, ``THREAD`` and ``CALLBACK`` is a timeout.
+# ``SLEEP``, ``THREAD`` and ``CALLBACK`` are values of ``WakeupSource.function``. Any other value means a timeout.
+# ``CALLBACK`` is a timer that the job sets with ``call_later`` or ``call_at``.
 CALLBACK: Final = "callback"
 
 
 class Wakeup:
-    """A timer or a thread that the code waits for. The code cancels ``handle`` when it stops waiting."""
+    """A timer or a thread that a job waits for. ``handle`` is cancelled when the job stops waiting."""
 
     __slots__ = ("call", "delay_us", "due_us", "handle", "has_fired", "is_alone", "is_due", "source")
 
@@ -39,9 +39,10 @@ class Wakeup:
     def __init__(self, source: WakeupSource, delay_s: float, call: Callable[[], object], *, is_alone: bool) -> None:
         self.source = source
         self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # Cap the delay, because it may be infinite.
-        self.due_us = 0  # This time is on the replay's clock.
+        # A replay sets this to the ``ScopeClock`` time at which the timer expires.
+        self.due_us = 0
         self.call = call
-        # If the job or step waits for nothing else, the wakeup cannot race with anything, and is not recorded.
+        # This is true if the job or step waits for nothing else. No race is possible, so the wakeup is not recorded.
         self.is_alone = is_alone
         # This becomes true when the timer expires or the thread returns in real time, regardless of any replay.
         self.is_due = False
@@ -53,7 +54,7 @@ class Wakeup:
 
     @property
     def can_fire(self) -> bool:
-        """Whether a replay can fire this wakeup now. It can skip a timer's delay, but must wait for a thread."""
+        """Whether a replay can fire this wakeup now. A timer can fire early, but a thread must have returned."""
         return self.is_due or self.source.function != THREAD
 
     def run(self) -> None:
@@ -64,7 +65,7 @@ class Wakeup:
 class ScopeClock:
     """Counts the microseconds for which a job or step has run, over all attempts. No two readings are equal.
 
-    During a replay, the clock moves only when the replay moves it. Then it continues from the last recorded time.
+    During a replay, the clock follows the recorded times. After the replay, it runs in real time from where it stopped.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -72,15 +73,15 @@ class ScopeClock:
         # An exact replay fires the recorded wakeups. An approximate one fires timers by their due times instead.
         self.is_exact = False
         self.is_closed = False
-        # This becomes true when the job or step starts its first operation. Before that, a timer cannot race with an
-        # outcome, so timers fire without the usual pause of a few event loop iterations between them.
+        # This becomes true when the job's code starts its first recorded operation, such as a step. From then on, the
+        # clock pauses briefly after firing timers, so that they cannot race with an operation's result.
         self.has_operations = False
-        # This is true while operations wait for the replay. Timeouts then do not fire in real time, so that a slow
-        # replay cannot time out a step that originally succeeded.
+        # This is true while a step or another operation is waiting for the replay to reach it. Timeouts then do not
+        # fire in real time, so that a slow replay cannot time out a step that originally succeeded.
         self.has_waiting_operations = False
         # This log collects the wakeups that are not in the history yet.
         self.log: WakeupLog | None = None
-        # This callback wakes the driver during an exact replay, when a timer, a thread or a task changes state.
+        # This callback notifies an exact replay that a timer, a thread or a task has changed state.
         self.on_change: Callable[[], None] | None = None
         self._loop = loop
         self._origin = loop.time()
@@ -107,7 +108,7 @@ class ScopeClock:
     # -- pending wakeups -----------------------------------------------------------------------------------------------
 
     def add(self, wakeup: Wakeup) -> None:
-        """Register a wakeup. The caller must call ``on_due`` when it is due in real time."""
+        """Register a timer or thread. The caller must call ``on_due`` when the timer expires or the thread returns."""
         if len(self._wakeups) > self._prune_at:
             self._prune_at = MAX_SOURCES + 2 * len(self.pending())
         self._wakeups[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
@@ -155,10 +156,10 @@ class ScopeClock:
     # -- taking turns with outcomes ------------------------------------------------------------------------------------
 
     async def make_room(self) -> None:
-        """Wait until an operation's outcome can be delivered, and briefly hold back timers and finished threads.
+        """Wait until the job has finished reacting to timers and threads, and then briefly delay further ones.
 
-        The job's code first finishes reacting to timers and threads that have fired. If it reacted to one of those and
-        to the outcome at once, the history would have no order that a replay could reproduce.
+        Call this before delivering a result to the job. If the job reacted to a result and a timer at the same time, a
+        replay could not reproduce their order.
         """
         self._is_outcome_waiting = True
         try:
@@ -202,7 +203,8 @@ class ScopeClock:
     def approximate(self) -> bool:
         """Stop following the recorded wakeups, and fire timers by their due times for the rest of the replay.
 
-        Returns True if the mode has changed and a timer or thread is pending, so that the job's code may now continue.
+        Returns True if the switch may unblock the job, because a timer or thread is pending. Returns False if the
+        replay was already approximate.
         """
         if not self.is_exact:
             return False
@@ -229,7 +231,10 @@ class ScopeClock:
                     self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
-        """Count the delays of new timers from ``time_us``, the recorded start of the operation that just began."""
+        """Note that the job has begun an operation that originally began at ``time_us``.
+
+        Newly created timers count their delays from that time.
+        """
         self._date_timers(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
@@ -265,7 +270,10 @@ class ScopeClock:
         self._date_timers(self._last_us)
 
     def seconds_until(self, time_us: int) -> float:
-        """Return the seconds until the recorded time ``time_us``, or the longest pending sleep if that is longer."""
+        """Return the seconds until this clock reaches ``time_us``.
+
+        The result is never less than the delay of the longest pending ``sleep``.
+        """
         timers = [*self._undated, *(timer for _, _, timer in self._timers)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS
