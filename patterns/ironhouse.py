@@ -113,9 +113,10 @@ class Certificate:
 
     @staticmethod
     def load_allowed(directory: str | Path) -> dict[bytes, str]:
-        """Map the public key of each certificate in a directory to its file name, without the suffix ``.key``.
+        """Read a directory of certificates, and return a map from public keys to client names.
 
-        Certificates from czmq may have any name. Files whose names end in ``_secret`` are skipped.
+        A client's name is the file name without ``.key``. That suffix is optional. Files whose names end in ``_secret``
+        are skipped.
         """
         directory = path_of(directory)
         if not directory.is_dir():
@@ -207,8 +208,8 @@ class AllowedKeys:
         self._names: dict[bytes, str] = {}
         # This maps each file name to a fingerprint of the file's metadata, and to the public key in the file.
         self._files: dict[str, tuple[object, bytes | None]] = {}
-        # This is the directory's mtime at the last scan. It is None if the directory had only just changed, because a
-        # further change could then leave the mtime the same.
+        # This is the directory's mtime at the last scan, or None to force a rescan. A very recent mtime is not stored,
+        # because the next change could get the same timestamp.
         self._scanned_mtime_ns: int | None = None
         self._removed: set[bytes] = set()
         self._is_unreadable = False
@@ -348,8 +349,8 @@ class IronhouseDoor(_IronhouseDoor):
     ``allowed`` maps public keys to client names, or is a directory of certificates. The optional ``decide`` makes the
     final decision: it takes a ``Visitor``, and returns the client's name, or None to reject the client.
 
-    Changes in the directory apply at once. A client whose file is removed also loses its connections to the patterns
-    of this context, within a second.
+    Changes in the directory apply at once. If a client's file is removed, the ``zmesh.patterns`` servers that use
+    ``context`` also disconnect that client within a second.
 
     Create this object before the sockets and close it after them, preferably in a ``with`` block. It is thread-safe,
     and runs in its own thread, so that new connections do not wait for a busy event loop or handler.
@@ -412,7 +413,7 @@ class ZapMachine(PatternMachine[None]):
         address = frames[5].decode("utf-8", "replace")
         name = self._allowed.get(public)
         if name is not None:
-            # Store every ipc address as "". Each includes a process id, so the set would otherwise keep growing.
+            # An ipc address includes the client's process id. Store "" instead, so that the set does not keep growing.
             host = "" if address.startswith("localhost:") else address
             self.addresses.setdefault(public, set()).add(host)
         if name is None and has_key and frames[4] == STONEHOUSE:

@@ -42,7 +42,7 @@ from zmesh.testing import Conditions, Delay, Host, Process, World
 # Traffic is counted by each message's encoded size.
 
 PAYLOAD: Final = bytes(64)
-# Each link gets one of ``DISTINCT_DELAYS`` delays from this range. A message's delay varies by 10% around it.
+# Each link gets a random base delay from this range. Each message adds up to 10% of jitter.
 DELAYS_S: Final = (0.0002, 0.002)
 DISTINCT_DELAYS: Final = 64
 SIGNATURE: Final = bytes(64)
@@ -80,7 +80,6 @@ class TreeNode(Process):
         self.host.after(TRY_S, self._remove_if_dead, peer)
 
     def handle_timeout(self, now: float) -> None:
-        """Run the timers that are due in either state machine."""
         self._apply(now, self.machine.handle_timeout(now))
         due = self.overlay.next_deadline()
         if due is not None and due <= now:
@@ -138,7 +137,7 @@ class TreeMesh:
         # This lists the hop count of each delivery.
         self.hops: list[int] = []
         self.published_at: dict[tuple[str, int], float] = {}
-        # These two record how many nodes have received each message, and when the last node did.
+        # For each message, track the number of deliveries and the time of the latest delivery.
         self.deliveries: dict[tuple[str, int], int] = {}
         self.last_at: dict[tuple[str, int], float] = {}
         self._sizes: dict[int, tuple[Any, int]] = {}
@@ -210,13 +209,13 @@ def _random_delays(rng: random.Random) -> list[Conditions]:
 
 
 PUBLISHERS: Final = 3
-# Each publisher first sends this many messages, during which its broadcast tree forms and shortens.
+# Each publisher sends this many messages before the measurement, so that its broadcast tree can form.
 WARM_UP: Final = 10
 CRASH_SHARE: Final = 0.8
 WATCH_S: Final = 15.0
 # After the crash, each publisher sends a message at this interval.
 PAUSE_S: Final = 0.5
-# A message counts as late if it takes longer than this to reach any one node, which shows that its tree was broken.
+# A message counts as late if any node waits longer than this for it. Late messages indicate a broken broadcast tree.
 LATE_S: Final = 0.2
 HOPS: Final = {1000: 9.0, 10_000: 12.0}
 GOALS: Final = (

@@ -3,9 +3,9 @@
 A signal handler raises an exception in that code. This works wherever Ctrl-C does: in Python loops, in system calls and
 in regular expressions. It does not work in C code that ignores signals, nor while another thread holds the GIL.
 
-Unless the user has set the timeout, slow code is *spared* (not interrupted) for as long as its call or job can still
-succeed. The control thread grants that extra time in increments of a few seconds. Code that holds the GIL also stalls
-the control thread, and so gets no further time.
+A timeout that the user has set is strict. The default timeout is extended while the running call or job can still
+succeed. The control thread extends the timeout by a few seconds at a time. Code that holds the GIL stalls that thread,
+and so gets no further extension.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from zmesh.node.own_record import REPLACEMENT_S
 
 _log = logging.getLogger("zmesh.node")
 
-# This signal is chosen because applications often use SIGALRM and SIGUSR1.
+# This signal interrupts blocking code. SIGALRM and SIGUSR1 are avoided, because applications often use them.
 HANG_SIGNAL: Final = signal.SIGVTALRM
 MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
-# A job may block the event loop for at most this long, if another worker could take it over.
+# If another worker serves the same function, a job may block the event loop for at most this long.
 MAX_BLOCK_S: Final = 60.0
-# Code that is allowed to block the event loop may hold the GIL for at most this long at a time.
+# The hang timeout is extended by this much at a time. Code that holds the GIL for longer misses the next extension.
 MAX_GIL_S: Final = 8.0
 DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
@@ -50,11 +50,10 @@ class WorkerHung(Exception):
 
 
 class HangWatchdog:
-    """Detects a blocked event loop in a node that has no supervisor, and interrupts the code with a signal.
+    """Interrupts code that blocks the event loop, using a signal. Nodes without a supervisor process use this class.
 
-    Normally the control thread sends the signal. That thread cannot run while the blocking code holds the GIL, as a
-    regular expression does, so a CPU-time timer of the kernel sends the signal too. Time for which the process or the
-    machine is suspended does not count.
+    Normally the control thread sends the signal. But that thread cannot run while the blocking code holds the GIL, so a
+    kernel timer that counts CPU time also sends the signal. A suspended process does not count as blocked.
     """
 
     # If a call or job has no deadline, its code may block the event loop for at most this long.
@@ -75,8 +74,8 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # Never interrupt code under pydevd, the debugger of VS Code and PyCharm. Decide that here, in advance: a pydevd
-        # breakpoint also stops the control thread, which normally decides.
+        # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. The control thread cannot make
+        # this check later, because a pydevd breakpoint stops all threads.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False
@@ -154,7 +153,7 @@ class HangWatchdog:
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
         job = RUNNING_JOB.get()
-        # Abort the job too. If it could catch the exception and continue, it would hang on every worker.
+        # Abort the job too. Otherwise, the job could catch ``WorkerHung`` and go on to hang other workers.
         if job is not None:
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])
@@ -163,6 +162,6 @@ class HangWatchdog:
 
 
 def _exec_without_timer(execute: Callable[..., None], *args: object, **kwargs: object) -> None:
-    """Stop the watchdog's timer before ``exec``. The new program would inherit it, and be killed by its signal."""
+    """Stop the watchdog's timer, then call ``exec``. An inherited timer would kill the new program."""
     signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     execute(*args, **kwargs)

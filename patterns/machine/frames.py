@@ -11,7 +11,7 @@ import zmq
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.patterns.machine.protocol import Frames
 
-# A message with a larger frame is logged and dropped. For comparison, an uncompressed 1080p image takes 6 MB.
+# This is the default size limit of a frame. A received message with a larger frame is logged and dropped.
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
 # Up to this size, copying a frame is faster than sharing its memory with ZeroMQ.
 MAX_COPIED_BYTES: Final = 64 * 1024
@@ -24,7 +24,7 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
 
 def check_frames(frames: Sequence[bytes], max_frame_bytes: float = MAX_FRAME_BYTES) -> None:
-    """Raise ``UsageError`` for keys or names that cannot be sent. Unlike a message's body, these must be bytes."""
+    """Raise ``UsageError`` unless every frame is a ``bytes`` object of at most ``max_frame_bytes``."""
     for frame in frames:
         if not isinstance(frame, bytes):
             raise UsageError(f"a key or name must be bytes, not {type(frame).__name__}: encode it first")
@@ -43,11 +43,12 @@ def is_buffer(given: Any) -> bool:
 
 
 def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
-    """Convert any buffer to a frame, in C order. Raises ``UsageError`` if it is invalid or exceeds ``limit_bytes``.
+    """Convert a buffer to a frame, in C order. Raises ``UsageError`` for an invalid or oversized buffer.
 
-    A large array or memoryview is not copied: the result is a flat memoryview of its memory, which state machines treat
-    like bytes. With ``copy``, only read-only memory is shared in this way. Other buffers, such as a bytearray, are
-    always copied, because the user could not resize or close them while ZeroMQ holds a view.
+    For a large array or memoryview, the result is a flat view of the same memory. If ``copy`` is true, writable memory
+    is copied instead.
+
+    Other buffers, such as a bytearray, are always copied. A view would stop the user from resizing or closing them.
     """
     if type(given) is bytes and len(given) <= limit_bytes:
         return given
@@ -121,8 +122,9 @@ def receiver_of(
 ) -> Callable[[int], list[bytes]]:
     """Return a function that takes ``recv`` flags and receives a multipart message.
 
-    The function drops a message with an oversized frame, and raises ``MessageTooLarge``. With ``gives_views``, a large
-    last frame of a multipart message is a read-only view of ZeroMQ's memory.
+    If any frame exceeds ``longest_frame``, the function drops the message and raises ``MessageTooLarge``. If
+    ``gives_views`` is true, a large final frame is returned as a read-only view instead of a copy. Single-frame
+    messages are always copied.
     """
     receive = super(zmq.Socket, socket).recv
 

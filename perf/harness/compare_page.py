@@ -126,7 +126,7 @@ class Case:
         return {key: counts[number] for key, counts in COUNTS.items() if counts[number]}
 
     def transports_of(self, key: str) -> list[str]:
-        """Return the transports on which a system runs this case. zmesh never broadcasts over TLS."""
+        """Return a system's transports for this case. zmesh's fan-out skips TLS, which its broadcasts never use."""
         return [each for each in SYSTEMS[key].transports if (key, self.kind, each) != (OURS, "fan-out", TLS)]
 
 
@@ -245,9 +245,9 @@ class Standing:
     key: str  # the system's key in ``SYSTEMS``
     transport: str
     figure: Spread
-    lost_percent: float  # in the worst run
-    # Each value is zmesh's result divided by this contender's result from the same round. The key is the transport that
-    # zmesh used.
+    # This is the percentage of messages that were lost in the worst run.
+    lost_percent: float
+    # This maps each of zmesh's transports to a ratio: zmesh's result divided by this contender's result.
     ratios: Mapping[str, Spread]
 
     @property
@@ -264,8 +264,8 @@ def measured_cases(report: Mapping[str, Any]) -> list[Case]:
 def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[Standing]:
     """Return a case's encrypted or unencrypted contenders, the fastest first."""
     by_name = {(row["variant"], row["metric"]): row for row in rows}
-    # Ratios are stored only for messages per second. They also apply to megabytes per second, because all systems send
-    # messages of the same size.
+    # The report stores throughput ratios only for messages per second. The ratio for megabytes per second is the same,
+    # because all systems send messages of the same size.
     ratio = f"{case.metric.replace('megabytes', 'messages')}_ratio"
     found = []
     for (variant, metric), row in by_name.items():
@@ -280,7 +280,7 @@ def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[
 
 # -- the chart ---------------------------------------------------------------------------------------------------------
 
-# The project does not depend on matplotlib, so it and its dependencies are downloaded into build/ when needed.
+# zmesh does not depend on matplotlib. These packages are downloaded into build/ when a chart is drawn.
 
 PACKAGES = (
     "matplotlib",
@@ -300,7 +300,7 @@ OURS_COLOUR, OTHERS_COLOUR = "#d9622b", "#8fa3b8"
 
 
 def draw(report: Mapping[str, Any], stem: Path) -> None:
-    """Write the chart as SVG, with an unencrypted and an encrypted panel per case. Raises ``ServerMissing``."""
+    """Write the chart as SVG. Raises ``ServerMissing`` if matplotlib cannot be downloaded."""
     fetched("matplotlib", "matplotlib/__init__.py", from_pypi(*PACKAGES))
     library("matplotlib", "matplotlib").use("Agg")
     pyplot = library("matplotlib", "matplotlib.pyplot")
@@ -330,7 +330,7 @@ def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None
     panel.spines[["top", "right"]].set_visible(False)
 
 
-# If the file of ``--write`` contains these two markers, only the text between them is replaced.
+# If the output file contains these two markers, ``--write`` replaces only the text between them.
 BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\n"
 
 INTRODUCTION = (

@@ -41,7 +41,7 @@ class Numbers:
     """A set of message numbers, stored as one bitmap per sending process."""
 
     def __init__(self) -> None:
-        self._bits: dict[int, bytearray] = {}  # by process
+        self._bits: dict[int, bytearray] = {}
         self.count = 0
 
     def add(self, number: int) -> bool:
@@ -131,16 +131,16 @@ def _whole(bits: bytearray) -> int:
 
 # -- the two processes -------------------------------------------------------------------------------------------------
 
-# The sender logs a batch once all its ``send`` calls have returned, which means that the messages are on disk. The
-# receiver commits each number to its own database, in the same transaction as ``zmesh.once``. A killed sender leaves
-# messages that may or may not have been stored. Its successor uses new numbers, so it never repeats them.
+# The sender logs each batch once all of its messages are on disk. The receiver commits each message's number to a
+# database, and detects redeliveries with ``zmesh.once``. A restarted sender uses a new range of numbers, because it
+# cannot know which of its last messages were stored.
 
 PAYLOAD_BYTES = 256
 TASKS = 10
 # The sender pauses when about this many of its messages have not been handled yet. Otherwise, it would fill the disk
 # while the receiver is suspended.
 AHEAD = 40_000
-# The sender waits only this long for the confirmation that a message was handled, because a crash can lose it.
+# This is the timeout of ``receipt.handled``. It is short, because a crash can lose the receiver's confirmation.
 HANDLED_S = 2.0
 WAIT_S = 0.05
 CHECKPOINT_PAGES = 20_000
@@ -245,8 +245,8 @@ FAULTS = {
     "SIGSTOP of the receiver": 10,
     "SIGSTOP of the sender": 10,
 }
-# The pause before a fault is drawn from the range ``SOON_S`` with this probability, and otherwise from ``LATE_S``. A
-# short pause makes the fault hit processes that are still starting.
+# This is the probability that the pause before a fault is short (``SOON_S``) rather than long (``LATE_S``). Short
+# pauses let faults hit processes that are still starting.
 SOON = 0.3
 SOON_S, LATE_S = (0.2, 2.0), (2.0, 30.0)
 # The duration of a suspension is drawn log-uniformly from this range.

@@ -1,9 +1,10 @@
-"""``Agent``, the handle with which a program sends and receives, and ``AgentManager``, which owns a node's agents.
+"""Programs send and receive through an ``Agent``. ``AgentManager`` owns all agents of a node.
 
-The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
-while the route is cached (``routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
-``AgentManager.send``, which finds the route and waits for credit. The outbox (``outbox.py``) is flushed once per tick
-of the event loop, or at once after a pause (``pacing.py``).
+``Agent.send`` appends a message directly to an outbox if the route is cached (``routes/cache.py``) and there is credit.
+Otherwise, it calls ``AgentManager.send``, which finds the route and waits for credit.
+
+An outbox (``outbox.py``) is flushed once per iteration of the event loop. If the sender has been idle, the outbox is
+flushed immediately (``pacing.py``).
 """
 
 from __future__ import annotations
@@ -106,19 +107,19 @@ MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 # A new agent's message can arrive before this node's registry lists the agent. The sender's node is then remembered for
 # this long, so that the receiver can answer. The registry learns of an agent within 1 s, or 3 s in a large mesh.
 NEWCOMER_S: Final = 5.0
-# This agent id is the sender of messages that the network itself sends.
+# Messages from zmesh itself have this sender id.
 SYSTEM_AGENT: Final = 0
 
 
 @exported_from("zmesh")
 class Agent:
-    """A sender and receiver of byte messages, which ``AgentNetwork.register_agent`` creates.
+    """Sends and receives byte messages. Create an agent with ``AgentNetwork.register_agent``.
 
         agent = await network.register_agent()
         answer = await agent.request(zmesh.Capability("shout"), b"hello")
 
-    An agent has an id, by which any agent of the mesh can reach it, and a mailbox, in which messages wait for its
-    handler. Without a handler, read them with ``async for message in agent``, and answer requests with ``reply``.
+    Other agents reach this agent by its id. Incoming messages wait in a mailbox for the agent's handler. Without a
+    handler, read the messages with ``async for message in agent``, and answer requests with ``reply``.
     """
 
     def __init__(
@@ -180,8 +181,9 @@ class Agent:
             message_type: A label for the receiver.
             durable: Store the message on this machine's disk before returning. Even if nodes restart, it is then
                 redelivered until the handler succeeds, or until it expires or becomes a dead letter.
-            sealed: Encrypt the message end to end, also on disk, for this receiver on its current node, which verifies
-                the sender. For a durable message, that node may be offline as long as the registry lists it.
+            sealed: Encrypt the message end to end, including on disk. Only the receiver's current node can decrypt it.
+                That node also verifies the sender. A durable message can be sealed for an offline node that the
+                registry still lists.
             encoding: How the payload is encoded. The receiver finds this in ``message.encoding``.
 
         Returns:
@@ -194,7 +196,6 @@ class Agent:
             JournalError: A durable message could not be stored.
             UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
-        # This method is the hot path, so ``Outbox.append`` is inlined below: calling it would cost as much as its work.
         # ``is_due`` is true if the message must be sent immediately, instead of being batched with later messages.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if sealed:
@@ -220,11 +221,11 @@ class Agent:
             return await self._pacer.flush(receipt) if is_due else receipt
         try:
             route = self._by_agent.get(to)
-        # An unhashable destination, such as a list, gets a clear error.
+        # ``to`` is unhashable, such as a list. ``check_destination`` raises a clearer error for that.
         except TypeError:
             check_destination(to)
             raise
-        # Use the cached route if it has the same options and its outbox has room. ``:=`` saves attribute lookups.
+        # Use the cached route if it has the same options and its outbox has room.
         if (
             route is not None
             and priority is route.priority
@@ -236,8 +237,8 @@ class Agent:
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
-                # Update ``outbox.budget``, the bytes that may still be appended, before calling ``open_record_group``.
-                # That call may reduce the budget too, and a later assignment would overwrite its change.
+                # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
+                # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
                 outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 (route.payloads or outbox.open_record_group(route)).append(payload)
                 number = outbox.next_record
@@ -330,9 +331,9 @@ class Agent:
     ) -> Stream:
         """Request a stream of byte strings: ``async for item in agent.stream(9, b"tell me"): ...``.
 
-        The handler is an async generator, and is cancelled when the reader stops. If it raises, the reader first gets
-        the earlier items. A timeout ends the stream with ``RequestTimeout``, and a lost node with ``PeerLost``. With
-        ``resume`` or ``idempotent``, failover begins as soon as the node is late with its acknowledgements.
+        The handler is an async generator, and is cancelled when the reader stops. If the handler fails, the reader gets
+        the earlier items before the error. A timeout raises ``RequestTimeout``. Losing the handler's node raises
+        ``PeerLost``. With ``resume`` or ``idempotent``, failover begins as soon as that node is slow to acknowledge.
 
         Args:
             to: The id of an agent, or a ``Capability`` that chooses one.
@@ -392,12 +393,12 @@ class Agent:
             group: The name of the group (topic), without wildcards.
             payload: The bytes to send.
             key: What the message is about. ``AgentNetwork.retain`` keeps the last messages of each key.
-            priority: A higher priority overtakes waiting messages, here and in mailboxes. HIGH and CRITICAL messages
+            priority: A higher priority overtakes messages in outboxes and mailboxes. HIGH and CRITICAL messages
                 also overtake messages in transit, and need not wait for a slow member.
-            sealed: Encrypt the message, with a new key each time, for the nodes that have members now. Nodes that have
-                left cannot read it, nor can nodes that get it later as a retained message.
+            sealed: Encrypt the message with a new key. Only the nodes of the group's current members can read it,
+                even if it is retained.
             durable: Store a copy for each member and queue group before returning, and deliver it until it is handled.
-                Offline members that have not left get a copy too; if sealed, only while the registry lists their node.
+                Offline members get a copy too. For a sealed copy, the registry must still list the member's node.
             encoding: How the payload is encoded, so that typed subscribers, tools and browsers can decode it.
 
         Returns:
@@ -412,7 +413,7 @@ class Agent:
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        # Reject None here, because the internal ``publish`` below would take it as a broadcast to all agents.
+        # Reject a ``group`` that is not a string. ``groups.publish`` would treat None as a broadcast to all agents.
         if type(group) is not str:
             checked_group_name(group)
         agent_id = self.agent_id
@@ -465,8 +466,8 @@ class Agent:
     ) -> None:
         """Subscribe to a group (topic). Returns when every known node sends the group's messages here.
 
-        Joining again replaces the options. Retained messages have ``message.retained`` set, and new messages follow
-        without a gap or a duplicate. Each join that asks for retained messages gets them again.
+        Joining again replaces the options. Each join can ask for earlier messages that publishers have retained.
+        These arrive first, with ``message.retained`` set. New messages follow without a gap or a duplicate.
 
         Args:
             group: Tokens separated by dots. ``*`` matches one token, and a final ``>`` the rest: ``sensors.*.temp``.
@@ -488,17 +489,19 @@ class Agent:
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when group messages or broadcasts for this agent are permanently lost.
 
-        This happens if the agent or its node did not keep up for seconds while the publisher continued, or while a
-        policy forbade the group. The callback, a plain function, is called once for each gap, before the messages after
-        it arrive. None removes the callback. Raises ``UsageError``.
+        Messages are lost if the agent or its node lags behind the publisher for several seconds. They are also lost
+        while a policy denies access to the group.
+
+        The callback runs once for each gap, before any later message is delivered. Pass None to remove the callback.
+        Raises ``UsageError`` if the callback is not a plain function.
         """
         self._manager.check_open(self)
         self._groups.on_missed(self.agent_id, callback)
 
     async def leave_group(self, group: str) -> None:
-        """Leave a group. Returns when all reachable nodes know, so that no publisher waits for this agent.
+        """Leave a group, and wait until all reachable nodes are notified. Publishers then stop waiting for this agent.
 
-        A member of a queue may still get messages until publishers learn of its leaving with the next heartbeats.
+        After leaving a queue group, the agent may still get messages until the next heartbeats reach the publishers.
         """
         self._manager.check_open(self)
         await self._groups.leave(self, group)
@@ -564,7 +567,7 @@ class Agent:
         return message
 
     async def close(self) -> None:
-        """Unregister the agent. Messages in its mailbox are dropped and counted. A second call does nothing."""
+        """Unregister the agent, and drop the messages in its mailbox. A second call does nothing."""
         self._thread.check()
         if not self._mailbox.closed:
             await self._manager.unregister(self.agent_id)
@@ -580,7 +583,7 @@ class Agent:
         self._requester.routes.clear()
 
     def forget_route(self, to: int) -> None:
-        """Internal. Discard the cached route of sends to agent ``to``, and those of all capabilities."""
+        """Internal. Discard the cached route to agent ``to``. All cached routes to capabilities are discarded too."""
         self._routes.forget(to)
 
     def __repr__(self) -> str:
@@ -588,7 +591,7 @@ class Agent:
 
 
 class Metadata(dict[str, str]):
-    """An agent's metadata. Each mutation first passes the new content to ``change``, which raises if it is invalid."""
+    """A dict of an agent's metadata. Every update goes through the ``change`` callback, which validates it."""
 
     def __init__(self, content: Mapping[str, str], change: Callable[..., None]) -> None:
         super().__init__(content)
@@ -713,7 +716,7 @@ class AgentManager:
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry: asyncio.TimerHandle | None = None
         self.routing: dict[Agent, None] = {}  # These agents have cached routes.
-        # ``send_message`` has its own route cache, because it belongs to no agent.
+        # This is the route cache of ``send_message``, which sends without an ``Agent`` object.
         self._labelled = MessageRoutes(runtime.max_message_bytes)
         # The generator is seeded, so that simulations are reproducible.
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
@@ -763,9 +766,9 @@ class AgentManager:
         return agent
 
     def begin_startup(self, agent_id: int) -> None:
-        """Mark an agent id as starting, before it is registered.
+        """Mark an agent as starting. Call this before registering the agent.
 
-        It can send, but gets no work until ``end_startup``.
+        The agent can send messages, but gets no work until ``end_startup`` is called.
         """
         self.health.begin_startup(agent_id)
 
@@ -795,9 +798,12 @@ class AgentManager:
         await self.health.forget(agent_id)
 
     def check_open(self, agent: Agent) -> None:
-        """Check that an agent may be used: it is open, its network was not left, and this is the right thread.
+        """Check that an agent can be used.
 
-        Raises ``UnknownAgent``, ``NotJoined``, ``UsageError``.
+        Raises:
+            UsageError: The caller is on the wrong thread.
+            NotJoined: The node has left the mesh.
+            UnknownAgent: The agent is closed.
         """
         self.thread.check()
         if self._left:
@@ -808,9 +814,9 @@ class AgentManager:
             raise UnknownAgent(f"{agent!r} is closed: register it again")
 
     async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
-        """Wait until destination ``to`` is known, or until this newly started node has received all agent lists.
+        """Give a newly started node time to discover the destination ``to``. Returns the seconds waited.
 
-        Returns the seconds that it waited. Raises like ``check_open`` if ``agent`` was closed meanwhile.
+        The wait also ends when every peer has announced its agents. Raises an error if ``agent`` was closed meanwhile.
         """
         check_destination(to)
         if self._peers.is_synced or to in self._newcomers:
@@ -821,7 +827,7 @@ class AgentManager:
         return self._runtime.clock() - began
 
     async def _ttl_once_known(self, agent: Agent, to: int | Capability, ttl_ms: int) -> int:
-        """Wait until a starting node knows the destination, and return the message's remaining TTL."""
+        """Wait for this node to discover the destination ``to``, and return what is left of ``ttl_ms``."""
         waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
         return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
 
@@ -851,7 +857,7 @@ class AgentManager:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
-        """List the routing data of the agents with a capability."""
+        """Return the load and the circuit breaker state of each agent that has ``capability``."""
         return self.router.routes(capability)
 
     def _free_id(self) -> int:
@@ -871,9 +877,10 @@ class AgentManager:
                 self.announce(agent_id)
 
     def announce(self, agent_id: int) -> None:
-        """Announce that an agent was registered, changed or closed. This node's registry changes at once.
+        """Announce that an agent was registered, changed or closed. This node's registry is updated immediately.
 
-        The announcement lists all agents of the node, so changes are batched for a time that grows with their number.
+        Announcements to other nodes are batched, because each one lists all agents of this node. The more agents there
+        are, the longer the batching interval is.
         """
         agent = self._agents.get(agent_id)
         if agent is None:
@@ -940,8 +947,7 @@ class AgentManager:
         tracing = self.tracing
         from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
-        # If no span is being recorded, the send need not be timed. Try the fast path, and only attach the trace
-        # headers.
+        # Without a span to record, the message needs only the trace headers, so try the fast path.
         if span is None or not span.is_recording():
             trace = tracing.headers(span)
             if receipt := agent._routes.try_send(
@@ -983,9 +989,8 @@ class AgentManager:
             try:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
-                # The message was not sent completely, so a retry creates no duplicate. Retry if the link has been
-                # removed or replaced, as happens when the receiver's node restarts. Very large messages are not
-                # retried.
+                # Retry if the link is outdated, for example because the peer has restarted. The message was never sent
+                # completely, so a retry creates no duplicate.
                 if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
                     raise
                 agent.forget_routes()
@@ -1000,7 +1005,7 @@ class AgentManager:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Receipt:
-        """Send to one agent with the capability. If no link has room, send to the first agent that has room again."""
+        """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message."""
         router = self.router
         from_agent = agent.agent_id
         check_options(from_agent, message_type, priority, ttl_ms, encoding)
@@ -1041,7 +1046,7 @@ class AgentManager:
         """
         if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
-        # Copy the route. The time spent waiting is subtracted from its TTL, which must not change the cached route.
+        # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
         route = route.copy()
         ttl_ms = route.ttl_ms
         to_node = route.outbox.origin.node_id
@@ -1081,7 +1086,7 @@ class AgentManager:
         return outbox.append(route, payload)
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Subtract the time waited from the route's TTL. No other message may share the route."""
+        """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 
@@ -1120,8 +1125,8 @@ class AgentManager:
         data = checked_payload(payload, self._runtime.max_message_bytes)
         sealer = self._runtime.sealer
         purpose = purpose_of_message(from_agent, to_agent)
-        # Seal a durable message in the older format, without a session key. While the message is stored, the receiving
-        # node may be downgraded to a version that cannot read session keys.
+        # Encrypt a durable message without a session key. Before the message is delivered, the receiver might be
+        # downgraded to a zmesh version that does not support session keys.
         if is_durable:
             data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
@@ -1174,7 +1179,7 @@ class AgentManager:
         message_type: MessageType,
         encoding: Encoding,
     ) -> Awaitable[Receipt]:
-        """Send a message that survives restarts: this node keeps it until the receiving node has it on its disk."""
+        """Send a message that survives restarts. This node stores the message until the receiver has stored it."""
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if isinstance(to, Capability):
@@ -1202,7 +1207,7 @@ class AgentManager:
         return await self.pacer.flush(receipt) if is_due else receipt
 
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
-        """Send a message that the caller has made, with its own id and timestamp."""
+        """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""
         if self.tracing.has_spans:
             to = message.to_agent
             from_agent = message.from_agent
@@ -1295,7 +1300,7 @@ class AgentManager:
             del self._newcomers[next(iter(self._newcomers))]
 
     def forget_senders(self, node_id: str) -> None:
-        """Forget the agents of a departed node that were known only from their messages, not from the registry."""
+        """Discard the entries that ``_remember_sender`` made for a node, because the node has left."""
         self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if entry[0] != node_id}
 
     def _check_alive(self, node_id: str) -> None:

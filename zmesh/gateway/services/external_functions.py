@@ -1,4 +1,4 @@
-"""Functions that a client of the gateway serves, in any language. To callers, they follow docs/spec/14-functions.md."""
+"""Lets gateway clients in any language serve functions. Calls use the protocol of docs/spec/14-functions.md."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ OBJECT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
 )
 
-# An ``Invoke`` function sends a call's arguments to the client, and yields the result or the stream's items. When the
-# client has stopped working on the call, the function calls its third argument once, to free the concurrency slot. It
-# raises ``ClientError`` or ``ExternalWorkerLost``.
+# ``invoke(message, arguments, release)`` sends a call to the gateway client, and yields the result or the stream's
+# items. When the client stops working on the call, ``invoke`` must call ``release`` once to free the concurrency slot.
+# A failed call raises ``ClientError`` or ``ExternalWorkerLost``.
 Invoke = Callable[[AgentMessage, bytes, Callable[[], None]], AsyncGenerator[bytes]]
 
 
@@ -51,11 +51,10 @@ class FunctionDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ExternalFunction:
-    """The agent of a function whose code runs in a client of the gateway.
+    """Serves a function in the mesh on behalf of a gateway client, which runs the function's code.
 
-    To callers, the agent behaves like that of a Python function: it describes itself, validates arguments and results,
-    grants concurrency slots, and answers in the encoding of the call. The client sees only valid arguments, in the one
-    encoding that it has declared. The frontend supplies ``invoke``, which carries a call to the client.
+    Callers see an ordinary zmesh function. This class validates arguments and results, and limits concurrency. It also
+    converts between the caller's encoding and the client's. It sends each valid call to the client with ``invoke``.
     """
 
     def __init__(
@@ -92,14 +91,11 @@ class ExternalFunction:
         self._offer = ClientSubscriptions(rights, self._agent, tasks, on_pause)
 
     def set_away(self, *, is_away: bool) -> None:
-        """Mark the serving client as away or back.
-
-        While the client is away, the function is unlisted and gets no calls.
-        """
+        """Pause or resume serving. While ``is_away`` is true, the function is unlisted and gets no calls."""
         self._offer.set_away(is_away=is_away)
 
     def close(self) -> None:
-        """Stop serving. The frontend must fail the running calls."""
+        """Stop serving. The caller is responsible for failing the calls that are still running."""
         self.set_away(is_away=True)
         self._offer.close()
         self._tasks.spawn(self._agent.close())
@@ -125,7 +121,7 @@ class ExternalFunction:
         return b"".join(results)
 
     async def _results(self, message: ReceivedMessage) -> AsyncGenerator[bytes]:
-        """Run one call. Yields its result or its items, in the encoding of the call."""
+        """Run one call, and yield the result or the stream's items in the caller's encoding."""
         began = self._clock()
         try:
             arguments = self._checked_arguments(message)
@@ -166,7 +162,7 @@ class ExternalFunction:
 
 
 def _converted(payload: bytes, validator: SchemaValidator, *, from_json: bool, to_json: bool) -> bytes:
-    """Validate a value in its JSON form, and return it in the receiver's encoding. Raises ``Mismatch``."""
+    """Validate a payload, and return it as JSON or MessagePack. Raises ``Mismatch`` if the payload is invalid."""
     text = payload if from_json else as_json(payload, is_json=False)
     try:
         value = validator.validate(decode_json(msgspec.json.decode, text), len(text))

@@ -1,6 +1,7 @@
-"""``ReplicaHost`` runs the machine's Raft replicas whose file locks this process holds, and routes their messages.
+"""``ReplicaHost`` runs Raft replicas in this process, and routes their messages.
 
-In this file, a *member* is a replica in the Raft group, not a node. Any node that can open its files can run it.
+In this file, a *member* is a replica in the Raft group, not a node. A replica can run on any node that can open and
+lock the replica's files.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 
 logger = logging.getLogger("zmesh.strong")
 
-# If no node runs a replica, the best-suited node starts it immediately. Other nodes wait this long before they try.
+# This is the head start that the best-ranked node gets when a Raft replica needs a new host.
 PRECEDENCE_S: Final = 1.0
 # A node hands a replica over when a better-suited node is up, but pings that node first. ``ASK_AGAIN`` is the backoff
 # if the ping gets no answer. ``OFFER_AGAIN`` is the backoff if the node answers, but then does not take the replica.
@@ -131,9 +132,8 @@ class ReplicaHost:
         self._tasks = Tasks(incidents)
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
-        # ``_scan`` caches the contents of the home directory here. ``_home`` maps each node to its storage, and
-        # ``_stored`` lists the nodes that have replica files. ``_scanned_for`` is the state of the mesh at the last
-        # scan, which is repeated when that state changes.
+        # ``_scan`` caches the contents of the home directory here. ``_home`` maps each node to its storage. ``_stored``
+        # lists the nodes that have replica files. ``_scanned_for`` is the cache key.
         self._home: Mapping[str, ReplicaStorage] = {}
         self._stored: list[str] = []
         self._scanned_for: object = None
@@ -165,7 +165,7 @@ class ReplicaHost:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The replicas that this node announces. Damaged ones are included, so that the leader can readmit them."""
+        """The names of this node's replicas. Damaged replicas are included, so that the leader can readmit them."""
         return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
 
     # -- taking replicas -----------------------------------------------------------------------------------------------
@@ -209,16 +209,16 @@ class ReplicaHost:
         return self.hosted[name]
 
     def take_to_found(self, name: str) -> HostedReplica | None:
-        """Lock the replica that is to create the Raft group. Returns None if this node must not create the group.
+        """Lock the replica ``name``, to create a new Raft group. Returns None if this node must not create the group.
 
-        ``name`` is normally this node's name. It may also name another node of this home directory, which should have
-        created the group but exited first.
+        ``name`` is normally this node's name. If another node of this home directory exited before it could create the
+        group, ``name`` can be that node's name.
         """
         if name in self.hosted:
             return self.hosted[name]
         if name == self._own:
-            # If the replica's file exists, the Raft group exists already. Do not lock the file again, because this
-            # node may have just released it for a better-ranked node.
+            # If the replica's file exists, the Raft group exists already. Leave the file unlocked, because another node
+            # may be about to take the replica over.
             return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
         placement = self.placement
@@ -234,9 +234,10 @@ class ReplicaHost:
                 logger.info("this node takes over the Raft replica %s", name)
 
     def reconcile(self, now: float, candidates: Container[str]) -> None:
-        """Take and release replicas. Call this after changes, and about every 250 ms while ``is_waiting``.
+        """Start the replicas that this node should run, and release the others.
 
-        ``candidates`` are the replicas that the leader may keep in the Raft group: one for each machine.
+        Call this when the mesh changes, and about every 250 ms while ``is_waiting`` is true. ``candidates`` names the
+        replicas that are eligible for the Raft group, one per machine.
         """
         placement = self.placement
         self._notify_of_moves(placement)
@@ -266,12 +267,12 @@ class ReplicaHost:
         self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
 
     def _report_locks(self, now: float) -> None:
-        """Report processes that hold a needed replica's lock without running it, such as a suspended process."""
+        """Report processes that keep a replica from starting by holding its lock, for example while suspended."""
         self._locked_out = {name: each for name, each in self._locked_out.items() if name in self._free_since}
         locked = {}
         for name, storage in self._locked_out.items():
             holder = storage.lock_holder()
-            # Report the lock's holder only if it is not up. A node that is up is probably still opening the file.
+            # Do not report a live node that holds the lock, because it is probably still opening the file.
             if holder is not None and holder.node_id not in self.placement.nodes:
                 locked[name] = str(holder)
         for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
@@ -295,7 +296,7 @@ class ReplicaHost:
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
         ]
         if (near, placement.hosts) != self._scanned_for:
-            # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
+            # If the home directory is unreadable, keep the result of the previous scan.
             with suppress(KeystoreError):
                 self._home = storage.of_all_nodes()
                 self._stored = [name for name, each in self._home.items() if each.exists()]
@@ -310,10 +311,10 @@ class ReplicaHost:
         return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
 
     def _needed(self, now: float, free: list[str]) -> list[str]:
-        """Choose which of the ``free`` replicas, which no node is running, should be started.
+        """Return the replicas to start. ``free`` lists the replicas that no node is running.
 
-        Voters always run. A non-voter runs only if the machine would otherwise have no replica. (Older zmesh releases
-        could leave several replicas on one machine.)
+        Voters are always started. A non-voter is started if the machine would otherwise have no replica. After
+        ``LEADERLESS_S`` without a leader, all replicas are started.
         """
         if now - self._leaderless_since >= LEADERLESS_S:
             return free
@@ -329,7 +330,7 @@ class ReplicaHost:
         if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
             return False
         if name in self.placement.nodes and not self.placement.supports_hosting(name):
-            # The node that created the replica runs an older zmesh release, which opens the file without locking it.
+            # Taking over is unsafe: the node ``name`` runs an older zmesh release, which ignores the replica's lock.
             return False
         # An access policy grants rights by machine name. While one is enforced, a node may therefore run only replicas
         # that have its own machine name.
@@ -368,12 +369,12 @@ class ReplicaHost:
                     self._offer(now, hosted, host)
 
     def _must_release(self, hosted: HostedReplica, own: NodeRecord, *, is_needed: bool) -> bool:
-        """Whether this node has to stop running another node's replica, even if no better host is up."""
+        """Whether this node must stop running a replica that it has taken over from another node."""
         name = hosted.name
         if name == self._own:
             return False
         if hosted.lifecycle.is_vacant:
-            # The replica has no files. Release its lock, or the node ``name`` could not rejoin the Raft group.
+            # The replica has no files. Release the lock, because the node ``name`` needs it to rejoin the Raft group.
             return True
         if self._is_of_another_group(hosted):
             self._foreign[name] = None
@@ -385,7 +386,7 @@ class ReplicaHost:
         return is_surplus or not (is_forbidden or self._may_host(own, name))
 
     def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
-        """Begin to hand a replica to a better host, unless an earlier attempt was too recent."""
+        """Start handing a replica over to the node ``host``. Repeated attempts use exponential backoff."""
         incarnation = self.placement.nodes[host].incarnation
         offer = self._offers.get((hosted.name, host))
         if offer is None or offer.incarnation != incarnation:
@@ -415,7 +416,7 @@ class ReplicaHost:
             self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
 
     def _retire_superseded(self, placement: ReplicaPlacement) -> None:
-        """Stop the replicas of a Raft group that a recovery has replaced, before they can elect their own leader."""
+        """After an operator has recovered the store, stop the old group's replicas before they can elect a leader."""
         for record in placement.recovered:
             for hosted in list(self.hosted.values()):
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
@@ -452,7 +453,7 @@ class ReplicaHost:
             hosted.server.stop()
 
     def has_heir(self, name: str) -> bool:
-        """Whether another node can take over this replica, and is at least as likely to stay up as this node."""
+        """Whether a node that is at least as long-lived as this node could take over the replica ``name``."""
         own = self.placement.nodes.get(self._own)
         return own is not None and any(
             each.voter_preference <= own.voter_preference for each in self._other_hosts(name)
@@ -491,9 +492,9 @@ class ReplicaHost:
     def send(self, sender: str, receiver: str, service: Service, payload: bytes, stream: int = 0) -> None:
         """Send a message from the local Raft replica ``sender`` to the replica ``receiver``. The message may be lost.
 
-        If both replicas run on the nodes that they are named after, the connection identifies them, and the payload is
-        sent as it is. Otherwise, a ``MemberMessage`` adds both names. Older zmesh releases do not support that wrapper,
-        so nothing is sent to them in that case.
+        A replica normally has the same name as its node, so the payload needs no addresses. If either replica has moved
+        to another node, the payload is wrapped in a ``MemberMessage`` that names both replicas. Wrapped messages are
+        not sent to older zmesh releases, which cannot read them.
         """
         if receiver in self.hosted:
             self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))
@@ -515,7 +516,10 @@ class ReplicaHost:
         self.receive(node_id, decode_member_message(payload))
 
     def receive(self, node_id: str, message: MemberMessage) -> None:
-        """Deliver a message, unless the sending replica has moved off ``node_id``. Raises ``ProtocolViolation``."""
+        """Deliver a message from another Raft replica. Raises ``ProtocolViolation`` if the message is invalid.
+
+        The message is dropped if the sending replica no longer runs on ``node_id``.
+        """
         if (message.sender not in self.hosted and node_id in self.placement.hosts_of(message.sender)) or (
             message.sender == node_id and node_id not in self.placement.hosts
         ):
@@ -529,7 +533,7 @@ class ReplicaHost:
         may_join = self._access.may_replicate_state(self._own)
         storage = self._settings.storage
         if hosted is None and message.receiver == self._own and may_join and storage and not storage.exists():
-            # This node has no replica file yet, because the leader is only now adding it to the Raft group.
+            # The leader is adding this node to the Raft group, so the node needs a new replica.
             hosted = self.take(self._own)
         if hosted is None or not (may_join or hosted.lifecycle.has_file):
             return
@@ -555,11 +559,11 @@ class ReplicaHost:
             self._changed()
 
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
-        """Whether the local replica ``hosted`` accepts messages that ``node_id`` sends for the replica ``member``.
+        """Whether to accept messages that the node ``node_id`` sends on behalf of the replica ``member``.
 
-        Normally, the policy must allow the sender to store state. But a machine that has lost that right must still be
-        able to hand its log over to a successor. So its messages are accepted while its replica is in the Raft group,
-        or while ``hosted`` does not know the group's members yet.
+        Normally, the policy must allow the node to store state. But a machine that has lost that right still needs to
+        hand its Raft log over. So messages are also accepted while ``member`` remains in the Raft group. If the local
+        replica does not know the group's members yet, ``member`` is assumed to be one.
         """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):

@@ -1,8 +1,8 @@
-"""Tracks which node runs each Raft replica, and ranks the nodes that could (docs/design/10-shared-state.md).
+"""Tracks which node runs each Raft replica, and ranks the possible hosts (docs/design/10-shared-state.md).
 
-A replica (``member`` in the code) is a set of files, named after the node in whose directory they were created: its
-*owner*. Any node of that home directory can run the replica. That node is its *host*, and lists the replica in its
-membership record.
+A replica is a set of files, and is called ``member`` in the code. It is named after its *owner*, the node whose
+directory contains the files. Any node that shares the owner's home directory can run the replica. The node that runs
+the replica is the *host*. Each host lists its replicas in its membership record.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from zmesh.state.strong.voters import VoterPlan
 
 
 class ReplicaPlacement:
-    """The hosts of all replicas, according to the membership records of the nodes that are up."""
+    """A snapshot of which node runs each Raft replica, built from the membership records of the live nodes."""
 
     def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
         self.records = records
         self.nodes = {record.node_id: record for record in records if not record.client}
-        # These nodes report a Raft group that an operator has recovered after a loss of quorum. Reports from nodes that
-        # may not hold a replica are ignored.
+        # These nodes report that an operator has recovered the Raft store after a loss of quorum. Only nodes that are
+        # allowed to hold a replica are trusted to report this.
         self.recovered = [
             record
             for record in self.nodes.values()
@@ -51,10 +51,7 @@ class ReplicaPlacement:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """Return the Raft replicas that a node runs.
-
-        The replica that is named after the node is included too, unless it runs elsewhere.
-        """
+        """Return the Raft replicas that a node runs. The node's own replica counts too, unless it runs elsewhere."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -62,17 +59,16 @@ class ReplicaPlacement:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
     def member_records(self) -> Sequence[NodeRecord]:
-        """Return the membership record of each running replica's host, with the replica's name as its ``node_id``.
+        """Return one membership record for each running replica of the current Raft group.
 
-        If an operator has recovered the store, replicas of the old Raft group are left out as stale.
+        Each is a copy of the host node's record, with ``node_id`` set to the replica's name.
         """
         return self._members
 
     def _is_superseded(self, record: NodeRecord) -> bool:
-        """Whether a replica belongs to an old Raft group, which an operator has replaced by recovering the store.
+        """Whether the replica's Raft group has been replaced, because an operator has recovered the store.
 
-        Older zmesh releases announce no group id, so after any recovery their replicas count as replaced. Restoring a
-        backup creates an unrelated group, which a recovery of the original group does not replace.
+        Older zmesh releases announce no group id, so their replicas count as replaced after any recovery.
         """
         group_id = record.strong_group
         return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
@@ -82,20 +78,20 @@ class ReplicaPlacement:
         return record if record.node_id == member else replace(record, node_id=member)
 
     def has_heir(self, member: str) -> bool:
-        """Whether a node is up that will take over the replica ``member``, if nobody runs it."""
+        """Whether any live node on the same machine could take over the replica ``member``."""
         machine = machine_of(member)
         return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
-        """Rank a node as the host of a replica; lower is better. A replica does not move between equal ranks."""
+        """Return a sort key for a node as the host of the replica ``member``. A lower key is better."""
         is_dedicated = is_store_node(record.node_id)
         return (
-            # While an older zmesh release is in the mesh, prefer the node that the replica is named after. Those
-            # releases cannot reach the replica on any other node.
+            # If any node runs an older zmesh release, prefer the node that created the replica. Older releases cannot
+            # reach a replica that has moved.
             self.has_earlier_versions and record.node_id != member,
             machine_of(record.node_id) != machine_of(member),
-            # Avoid a dedicated store process that is reachable only through a relay. The firewall may still allow
-            # direct connections to the machine's main node.
+            # A process that only runs the store is normally the best host. But avoid it if it needs a relay, because
+            # another node of the machine may be directly reachable.
             is_dedicated and bool(record.via),
             not is_dedicated,
             record.voter_preference,
@@ -113,8 +109,8 @@ class ReplicaPlacement:
     ) -> list[NodeRecord]:
         """Choose one candidate for the Raft group per machine: a second replica on the same disk adds no safety.
 
-        Nodes of earlier versions cannot take over replicas, so all of them are candidates, as are the nodes that an
-        operator has added. ``may_hold`` says whether the policy lets a node hold the store.
+        A node that an operator has added is always a candidate. So is a node that runs an older zmesh release, because
+        it cannot share a replica. ``may_hold`` returns whether the policy lets a node hold a replica.
         """
 
         def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
@@ -176,26 +172,25 @@ def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
 
 
 def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
-    """Whether to trust a node's claim to run a replica. That node gets the Raft log, and speaks for the replica."""
+    """Whether to trust a node's claim that it runs the replica ``member``. A trusted node receives the Raft log."""
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # The machine names differ, but the claim may still be true. In the home directory that created the mesh, nodes with
-    # different machine names share replica files. So accept the claim, unless a policy is enforced or the node's
-    # machine is ephemeral.
+    # Nodes with different machine names can share a home directory, so the claim may still be true. Reject it if an
+    # access policy is enforced, or if the node has an ephemeral certificate.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 
 def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
-    """Return ``record`` with the highest voter count that any node of its machine requests."""
+    """Return ``record`` with its ``voter_count`` raised to the highest value among the nodes in ``machine``."""
     count = max(each.voter_count for each in machine)
     return record if count == record.voter_count else replace(record, voter_count=count)
 
 
 def may_take_over(record: NodeRecord, member: str) -> bool:
-    """Whether the node of ``record`` may run the replica ``member``, which another node of its home directory created.
+    """Whether the node of ``record`` may take over the replica ``member`` from a node in the same home directory.
 
-    Nodes with different machine names can share the home directory that created the mesh. If a program has chosen its
-    own node name (``NAMED``), it takes over only replicas with the same machine name.
+    The two nodes can have different machine names. In that case, a node that was named by its program (``NAMED``) must
+    not take over.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False
