@@ -19,9 +19,10 @@ class Account:
 
     @zmesh.function(raises=ValueError)
     def pay(self, context: zmesh.Context, amount: int) -> str:
-        """Pay into the account, or withdraw a negative amount."""
+        """Add ``amount`` to the balance. A negative amount is a withdrawal."""
         self.balance += amount
-        if self.balance < 0:  # An exception discards the change.
+        # If the method raises, zmesh rolls back the change to the balance.
+        if self.balance < 0:
             raise ValueError(f"{context.actor_key} lacks {-self.balance}")
         return f"{context.actor_key} has {self.balance}, on {context.network.node_id}"
 

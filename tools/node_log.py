@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # The node's own events are logged with this source name.
 NODE: Final = "zmesh.node"
-# Without ``--log-level``, Python's ``logging`` uses this level, but the node's own events are shown from INFO up.
+# This is the default level for Python's ``logging``. The default for the node's own events is INFO.
 DEFAULT_LEVEL: Final = "warning"
 # A report's lines may begin with one of these markers. In the log, the level replaces the marker.
 MARKERS: Final = ("+ ", "- ", "? ", "! ")
@@ -29,9 +29,10 @@ ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_fai
 
 
 class NodeLog:
-    """Writes the events of a node. ``level`` is the log level that the user has chosen, or "" for the default.
+    """Writes a node's events to the console.
 
-    In a worker process, ``worker`` is the worker's short name, which follows each source, as in ``app[worker-2]``.
+    ``level`` is the value of ``--log-level``, or "" for the default. ``worker`` is the name of the worker process, if
+    any. It is appended to the logger's name, as in ``app[worker-2]``.
     """
 
     def __init__(self, console: Console, level: str, worker: str = "") -> None:
@@ -53,14 +54,17 @@ class NodeLog:
         with logging_to(self.console, self._level or DEFAULT_LEVEL) as handler:
             handler.setFormatter(self._formatter)
             handler.addFilter(_is_no_incident)
-            # Without ``--log-level``, the application may choose a lower level for its own loggers.
+            # Without ``--log-level``, accept all levels, so that the application can make its own loggers more verbose.
             if not self._level:
                 handler.setLevel(logging.NOTSET)
                 handler.addFilter(_is_no_mdns_warning)
             yield
 
     def event(self, report: Report, level: int = logging.INFO, source: str = NODE, *, always: bool = False) -> None:
-        """Write a report. A line that begins with "! " is at least a warning. ``always`` ignores the chosen level."""
+        """Log each line of a report at ``level``. If ``always`` is true, ``--log-level`` cannot hide the lines.
+
+        A line that begins with "! " is logged at WARNING or higher.
+        """
         if self.console.as_json:
             fields = {**report.fields, "worker": self._worker} if self._worker else report.fields
             self.console.report(replace(report, fields=fields))

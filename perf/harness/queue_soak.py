@@ -36,7 +36,7 @@ POLL_S = 0.2
 
 @side
 async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Consume from the queue group, and publish until all nodes together have logged ``job.warmup`` messages."""
+    """Run a node that both consumes and publishes. Publishing stops at ``job.warmup`` messages across all nodes."""
     member = await network.register_agent(FIRST_MEMBER + job.number, handler=recorder(job))
     await member.join_group(GROUP, queue=QUEUE)
     publisher = await network.register_agent(FIRST_PUBLISHER + job.number)
@@ -54,7 +54,7 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 
 class _Nodes:
-    """The node processes, which keep their numbers across restarts."""
+    """Starts, restarts and stops the node processes of the test."""
 
     def __init__(self, home: str, messages: int, loop: str) -> None:
         self.checker = DeliveryChecker(Path(home) / ACCEPTED, Path(home) / DATABASE)

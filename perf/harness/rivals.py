@@ -115,7 +115,7 @@ class _Connection:
 
 
 def put_all(peer: socket.socket, key: bytes, value: bytes, in_flight: int) -> Callable[[int], int]:
-    """Return a function that puts ``value`` a given number of times, and returns the number of completed calls."""
+    """Return a function ``put(count)`` that writes ``value`` to etcd ``count`` times."""
     connection = _Connection(peer, _message(key, value))
 
     def put(count: int) -> int:

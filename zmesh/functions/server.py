@@ -46,9 +46,8 @@ logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
-# This holds the ``FunctionServer`` of the running function, but only if the mesh has an access policy. When the
-# function calls other functions, those calls are sent from its own agent, so that the policy applies that agent's
-# rights.
+# If the mesh has an access policy, this variable holds the ``FunctionServer`` of the running function. Nested calls are
+# then sent from that function's agent, so that they are authorized with the agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Invocation], object]
@@ -170,7 +169,7 @@ class FunctionServer:
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
         """Start a call in a thread, without creating an asyncio task. Use this only if ``can_defer`` is true.
 
-        ``on_done`` is called when the returned ``DeferredReply`` is ready. ``perf/functions.py`` measures the speedup.
+        ``on_done`` is called when the returned ``DeferredReply`` is ready.
         """
         message = work.message
         payload = message.payload
@@ -236,7 +235,7 @@ class FunctionServer:
             self.slots.forgo(message)
 
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
-        """Raise ``ExpectedError`` for an error in the function's ``raises``, if a caller waits for the reply."""
+        """Wrap and raise ``error`` if the function declares its type in ``raises``. One-way calls are left alone."""
         is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
@@ -389,7 +388,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     message: ReceivedMessage
     began: float
     on_done: OnDone
-    # This is set to None once the mailbox has been notified, which also breaks a reference cycle.
+    # This becomes None when ``on_done`` is called or scheduled, so that no reference cycle remains.
     work: RunningHandler | None
     outcome: tuple[Any, BaseException | None] = (None, None)
     ended: Callable[[], None] | None = None

@@ -21,9 +21,9 @@ from zmesh.registry.member_table import MeshMemberTable, RegistryEvent, Registry
 
 logger = logging.getLogger("zmesh.registry")
 
-# A warning is logged when a program has waited this long in a mesh without other nodes.
+# If a wait for an agent lasts this long and no other node has been found, a warning is logged.
 SILENCE_S: Final = 1.0
-# These phrases explain in error messages why a node's agents are not chosen by capability.
+# Error messages use these phrases to explain why a node's agents are unavailable.
 WHY_IDLE: Final = {
     NodeStatus.ACTIVE: "",
     NodeStatus.INACTIVE: "is not responding",
@@ -53,12 +53,12 @@ class Registry:
         ``connection_to`` names the transport to a peer. ``why_not_dialled`` explains why peers cannot dial this node.
         """
         self.table = MeshMemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
-        """Internal."""
+        """Internal. The table that stores the registry's nodes and agents."""
 
     # -- listing, watching and waiting ---------------------------------------------------------------------------------
 
     def nodes(self, status: NodeStatus | None = None) -> list[NodeInfo]:
-        """List the known nodes by name, including the local node. With ``status``, list only nodes with that status."""
+        """List the known nodes, including the local node, sorted by name. Pass ``status`` to filter the list."""
         _check_filters(None, status)
         infos = (self.table.info(self.table.nodes[node_id]) for node_id in sorted(self.table.nodes))
         return [info for info in infos if status is None or info.status is status]
@@ -165,7 +165,7 @@ class Registry:
 
     @property
     def has_met_nobody(self) -> bool:
-        """Internal. Whether this node knows no other node, whether alive or dead."""
+        """Internal. Whether the registry lists no other nodes, not even dead ones."""
         return self.table.has_met_nobody
 
     @property
@@ -182,7 +182,10 @@ class Registry:
         return self.table.records_up()
 
     def address_of(self, node_id: str) -> str:
-        """Internal. The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
+        """Internal. Return a peer's address as "tcp://HOST:PORT".
+
+        Returns "" for the local node, for clients, and for nodes that are not up.
+        """
         return self.table.address_of(node_id)
 
     def certificate_of(self, node_id: str) -> bytes | None:
@@ -196,12 +199,12 @@ class Registry:
         return node.agents if node is not None else {}
 
     def incarnation_of(self, node_id: str) -> int:
-        """Internal. Return the node's incarnation, a number that grows with each restart, or 0 if it is unknown."""
+        """Internal. Return the node's incarnation, or 0 if the node is unknown."""
         node = self.table.nodes.get(node_id)
         return node.record.incarnation if node is not None else 0
 
     def is_alive(self, node_id: str) -> bool:
-        """Internal. Whether the node was not declared dead, or has been heard from since."""
+        """Internal. Return False if the node is currently presumed dead."""
         return self.table.nodes[node_id].status is not NodeStatus.DISCONNECTED
 
     def check_alive(self, node_id: str) -> None:
@@ -222,16 +225,19 @@ class Registry:
     # -- where messages go ---------------------------------------------------------------------------------------------
 
     def home_of(self, agent_id: int) -> str | None:
-        """Internal. The node that messages for an agent go to.
+        """Internal. Return the node that receives the messages for ``agent_id``, or None.
 
-        An id belongs to the node that registered it first, until that node gives it up or is gone. A silent node keeps
-        its ids. Otherwise an attacker could delay its heartbeats, and take over its messages.
+        The first node to register an id owns it. A node that merely misses heartbeats keeps its ids. Otherwise, an
+        attacker could take over an agent by delaying the owner's heartbeats.
         """
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
         return next(filter(self.table.is_present, homes), homes[0] if homes else None)
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
-        """Internal. The active agents with a capability, as sorted (id, node, weight). Raises ``UnknownAgent``."""
+        """Internal. Return the active agents that have a capability, as sorted (agent id, node id, weight) tuples.
+
+        Raises ``UnknownAgent`` if there are none.
+        """
         try:
             found = self.table.index.capable(capability, self._why_idle)
         except UnknownAgent as error:
@@ -241,7 +247,7 @@ class Registry:
         return [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
-        """Internal. Whether any agent has this capability, or is in this queue (group, name)."""
+        """Internal. Whether any agent offers ``name``, which is either a capability or a (topic, queue name) pair."""
         return self.table.index.is_offered(name)
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
@@ -256,7 +262,7 @@ class Registry:
         return self.table.index.members(queue, self._why_idle)
 
     def is_there(self, agent_id: int, node_id: str, incarnation: int) -> bool:
-        """Internal. Whether the agent is registered on the node, and the node's process is still ``incarnation``."""
+        """Internal. Whether the agent is registered on the node, and the node still has this incarnation."""
         return node_id in self.table.index.homes_of(agent_id) and self.incarnation_of(node_id) == incarnation
 
     def _why_idle(self, node_id: str) -> str:
@@ -265,7 +271,7 @@ class Registry:
     # -- removal -------------------------------------------------------------------------------------------------------
 
     def forget_agents(self, node_id: str) -> None:
-        """Internal. Remove an absent node's agents once messages are no longer buffered for its return."""
+        """Internal. Remove the agents of a node that has not come back in time."""
         self.table.forget_agents(node_id)
 
     def forget(self, node_id: str) -> None:
@@ -311,7 +317,7 @@ class RegistryView:
 
 
 def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
-    """Copy the node's current address and status into an agent, since node changes cause no events for agents."""
+    """Return a copy of ``agent`` that reflects its node's current address, status and last heartbeat."""
     return msgspec.structs.replace(
         agent,
         address=node.address,

@@ -72,13 +72,13 @@ from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 logger = logging.getLogger("zmesh.jobs")
 # The transaction that ends a job deletes at most this many keys, which leaves room for its other writes.
 MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10
-# After a job succeeds, it still lists at most this many of its child jobs, because each takes a key in the store.
+# A successful job keeps references to at most this many child jobs, because each reference is a key in the store.
 MAX_LISTED_CHILDREN: Final = 1000
 T = TypeVar("T")
 
 
 class JobScope(NamedTuple):
-    """The job attempt that the current task belongs to, and the ``Scope`` of the job or step that it runs in."""
+    """A job's running attempt, paired with the ``Scope`` of the current task."""
 
     execution: Execution
     scope: Scope
@@ -88,18 +88,18 @@ class JobScope(NamedTuple):
 
 
 def current_scope() -> JobScope | None:
-    """Return the current task's scope, or None unless its job is still running on this event loop."""
+    """Return the current task's ``JobScope``, or None if the task is not part of a job that runs on this event loop."""
     job = RUNNING_JOB.get()
     scope = SCOPE.get()
     return JobScope(job, scope) if isinstance(job, Execution) and scope is not None and job.is_running_here else None
 
 
 class Execution(JobInvocation):
-    """One attempt to run a job, from a worker's claim until the job ends, is requeued or is lost.
+    """One attempt to run a job. It begins when a worker claims the job.
 
-    The execution loads the history of earlier attempts, and calls the function from the top. What the function does
-    through its ``Context`` goes to a ``Scope``, which replays it or runs and records it. When the function is over, the
-    state of the ``Lifecycle`` and the function's outcome decide what is stored.
+    The execution loads the history of earlier attempts, and calls the job's function from the top. Each step, sleep or
+    other operation goes to a ``Scope``. The scope replays the operations that are in the history, and runs and records
+    the new ones. When the function ends, the execution stores the outcome or requeues the job.
     """
 
     job_id: str
@@ -112,7 +112,10 @@ class Execution(JobInvocation):
         revision: int,
         release_isolation: Callable[[], None],
     ) -> None:
-        """``release_isolation`` tells the worker that this job is no longer suspected of crashing its process."""
+        """Prepare the attempt.
+
+        Jobs that may have crashed a worker run one at a time. Calling ``release_isolation`` lets the next one start.
+        """
         super().__init__(context.server.threads, context.server.step_threads)
         attempt = AttemptContext(context, job_id, record, revision, release_isolation, self._on_cancel)
         self.job_id = job_id
@@ -131,11 +134,11 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # ``_root`` holds the concurrency slot once the job's function starts. Until then, this object holds it.
+        # Hold the job's concurrency slot until the function starts. Then ``_root`` takes over the slot.
         self._root: Scope | None = None
         self._slot.hold()
-        # The function was waiting for these subprocesses when it was interrupted. They are only killed in ``close``,
-        # because the function's cleanup may still end them.
+        # The job's function was waiting for these subprocesses when it was interrupted. Its cleanup code gets a chance
+        # to end them before ``close`` kills them.
         self._subprocesses: list[Subprocess] = []
         self._storing_timeout: asyncio.Task[None] | None = None
         self._handover: tuple[JobRecord, list[Operation]] | None = None
@@ -167,7 +170,7 @@ class Execution(JobInvocation):
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the job is only waiting, and is stored as suspended with all of its writes flushed."""
+        """Whether the job is idle, has no pending writes, and is marked as suspended in the store."""
         if self._slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
             return False
         return self._claim.is_stored_as_suspended and self._output.is_flushed
@@ -195,7 +198,7 @@ class Execution(JobInvocation):
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """Return the store keys that link this job to the child jobs it is done with. A replay will not await those."""
+        """Return the store keys of the child jobs that a replay of this job will not wait for."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
         return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
@@ -228,7 +231,8 @@ class Execution(JobInvocation):
             self.close()
             if isinstance(outcome, BaseException):
                 release_locals(outcome)
-            del outcome  # An error's traceback references this frame.
+            # Break the reference cycle between this frame and an exception's traceback.
+            del outcome
         if self._claim.store_error is not None:
             raise self._claim.store_error
 
@@ -292,7 +296,8 @@ class Execution(JobInvocation):
             arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
-        # ``Job.unblock`` applies only to this attempt. Clear its flag, so that a later code change is detected.
+        # ``Job.unblock`` lets one attempt diverge from the job's history. Clear the flag, so that later attempts are
+        # checked again.
         if record.is_unblocked:
             self._claim.update(is_unblocked=False)
         if arguments.completion is not None:
@@ -335,7 +340,7 @@ class Execution(JobInvocation):
             await self._store_result(outcome)
 
     def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
-        """Return the record to store, and the writes that save this attempt and its log in the same transaction."""
+        """Return the updated job record and the writes that save this attempt. Commit both in one transaction."""
         # A worker may claim a job just to mark it as failed. The function has not run then, so no attempt is stored.
         if not record.began_ms:
             return record, []
@@ -371,7 +376,7 @@ class Execution(JobInvocation):
         data_keys, kept_bytes = self._unneeded_keys()
         size += kept_bytes
         writes += map(Delete, data_keys[:MAX_DELETES])
-        # Read the unused answers, which arrived early or too late, so that they can be deleted below.
+        # Look up any values from ``Job.answer`` that the job never used, so that they can be deleted below.
         writes.append(Range(prefix + JOB_ANSWER))
         record = replace(without_error(without_worker_fields(self.record)), state=JobState.DONE, data_bytes=0)
         has_more = len(data_keys) > MAX_DELETES or result.json is not None or record.question_number > 0
@@ -414,10 +419,10 @@ class Execution(JobInvocation):
         server = self._context.server
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
-            error = error.exceptions[0]  # A TaskGroup's own message does not name the cause.
-        # ``UnrecordedValue`` means that the job used a part of a replayed exception that could not be recorded. That
-        # normally blocks the job, so an operator must have unblocked it. It is requeued below, so that the failed step
-        # runs again.
+            # Report the first exception of the group, because the group's own message does not say what failed.
+            error = error.exceptions[0]
+        # ``UnrecordedValue`` means that the job needed details of a step's exception, but they were not recorded. The
+        # job is requeued below, so that the step runs again. This happens only after ``Job.unblock``.
         is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
@@ -549,7 +554,7 @@ class Execution(JobInvocation):
         self._lifecycle.stop()
 
     def close(self) -> None:
-        """Cancel the remaining operations, and release the slot as soon as no thread works for this job."""
+        """Cancel the remaining operations. The concurrency slot is released once the job's threads have finished."""
         self._lifecycle.end()
         self._attempt.close()
         self._log.close()
@@ -565,15 +570,15 @@ class Execution(JobInvocation):
         await self._slot.wait_for_threads()
 
     async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
-        """Requeue the job as soon as its running steps are recorded. After ``grace_s``, they are cancelled."""
+        """Give the running steps up to ``grace_s`` to finish, and then requeue the job for another worker."""
         await self._slot.drain(grace_s)
         # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
         if waits_for_threads and self.has_threads:
             await self._slot.drain(None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
-            # A drain and a shutdown may call this method concurrently, and only one of their transactions succeeds. The
-            # log can be closed only once, so build the writes once, and let both callers use them.
+            # A drain and a shutdown may call this method concurrently. ``_end_attempt`` must run only once, because it
+            # closes the job's log, so cache its result. Only one caller's transaction will succeed.
             if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
                 state = JobState.ASKING if record.question_id else JobState.QUEUED
@@ -639,8 +644,8 @@ class Execution(JobInvocation):
             identity = f"id {function}/{job_id}".encode()
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            # If several tasks make this same spawn, their order may vary by attempt. Derive the child's id from the
-            # operation's recorded number instead of the call order, so that each task gets the same child again.
+            # Tasks that spawn identical child jobs may run in a different order in each attempt. Derive the child's id
+            # from the job's history instead of the call order, so that each task gets the same child again.
             if spelling is not None and operation.is_shared:
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)

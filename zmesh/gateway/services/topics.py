@@ -18,7 +18,7 @@ from zmesh.security import Unreached
 
 
 class TopicSource(Struct, frozen=True):
-    """A node that publishes to a topic. ``agents`` has the names of its latest publishers that still exist."""
+    """A node that publishes to a topic. ``agents`` names the node's live agents that published most recently."""
 
     node_id: str
     agents: list[str]
@@ -42,7 +42,7 @@ class TopicConsumer(Struct, frozen=True):
 
 
 class TopicSummary(Struct):
-    """A topic, or a subscription that matches no published topic."""
+    """A topic's traffic, publishers and subscribers. ``topic`` can also be a wildcard that matches no topic yet."""
 
     topic: str
     messages_per_s: float = 0.0
@@ -59,7 +59,7 @@ class TopicListing(Struct, frozen=True):
 
 
 async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> TopicListing:
-    """List the topics that match a pattern, and to which the client may subscribe. Raises ``UsageError``."""
+    """List the topics that match ``pattern``, if the client is allowed to subscribe to them. Raises ``UsageError``."""
     entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
     topics: dict[str, TopicSummary] = {}
     consumers: list[TopicConsumer] = []
@@ -88,7 +88,7 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
 
 
 def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicConsumer], pattern: str) -> None:
-    """List each subscriber under all topics that it receives. A wildcard that matches none gets its own entry."""
+    """Add each subscriber to the topics that it receives. A wildcard that matches no topic is listed separately."""
     index: WildcardIndex[TopicConsumer] = WildcardIndex()
     for each in consumers:
         index.add(each.pattern, each)
@@ -128,10 +128,10 @@ async def observing(
     last_values: bool = False,
     keeps_durable: bool = False,
 ) -> AsyncIterator[AsyncIterator[AgentMessage | MissedMessages]]:
-    """Let ``agent``, which must have no handler, observe the messages of ``groups`` until it is closed.
+    """Make ``agent`` an observer of ``groups`` until the agent closes. The agent must not have a handler.
 
-    Yields an iterator of all messages for the agent, and of the counts of skipped messages. With ``keeps_durable``,
-    durable messages wait instead of being skipped. Raises ``Refused``, ``UsageError``.
+    Yields an iterator of the agent's messages. Skipped messages are reported as ``MissedMessages``. If
+    ``keeps_durable`` is true, durable messages are never skipped. Raises ``Refused`` or ``UsageError``.
     """
     node = node_of(network)
     manager = node.agent_manager

@@ -16,11 +16,11 @@ from zmesh.messaging.protocol.session import SendSession
 from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)
-# During a burst, frames grow to this size, because sending an additional frame costs more than copying 64 KiB. The size
-# is small enough that a default credit window of such frames fits into the shared-memory transport's buffers.
+# Frames may grow to this size during a burst of large payloads, because copying 64 KiB is cheaper than sending another
+# frame. The size is limited so that the frames in flight fit into the shared-memory transport's buffers.
 BURST_FRAME_BYTES: Final = 640 * 1024
-# A large payload is normally sent at once, in its own frame. A burst begins after ``BURST_AFTER`` large payloads that
-# are at most ``BURST_GAP_S`` apart. In a burst, payloads up to ``BUNDLED_BYTES`` wait for the flush and share a frame.
+# During a burst, large payloads up to this size share a frame instead of being sent one by one. A burst begins after
+# ``BURST_AFTER`` large payloads that are at most ``BURST_GAP_S`` apart.
 BUNDLED_BYTES: Final = 512 * 1024
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # The last payload may overfill the frame.
 # If the peer is on this machine, a frame with several large payloads (a bundle) may grow to this size. Copying into
@@ -41,7 +41,7 @@ class FrameOutbox(Outbox):
 
     @abstractmethod
     def encode_frame(self, first: int, record_groups: list[RecordGroup], flags: int = 0) -> bytes:
-        """Encode a frame whose records are numbered from ``first``, with the pending acknowledgement."""
+        """Encode a frame, numbering its records from ``first``. The frame also acknowledges received records."""
 
     @abstractmethod
     def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
@@ -49,11 +49,11 @@ class FrameOutbox(Outbox):
 
     @abstractmethod
     def update_budget(self) -> None:
-        """Recompute how many bytes senders may append, from the credit, the congestion window and the frame size."""
+        """Recompute ``budget``, the number of bytes that senders may append without waiting."""
 
     @abstractmethod
     def wake_senders(self) -> None:
-        """Wake the senders for which there is room."""
+        """Wake the waiting senders whose messages now fit into the outbox."""
 
 
 class LargePayloadSender:
@@ -123,8 +123,8 @@ class LargePayloadSender:
         if self._clock() <= self._burst_until:
             self._burst_length += 1
         else:
-            # After a pause in a burst, stay just below the threshold, so that the next quick payload resumes the burst.
-            # The process may merely have been preempted. A second pause in a row resets the count.
+            # A single pause may only mean that the process was preempted. Keep the count just below ``BURST_AFTER``, so
+            # that the burst can resume with the next payload. A second pause in a row resets the count.
             self._burst_length = BURST_AFTER - 1 if self._burst_length >= BURST_AFTER else 0
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
@@ -150,10 +150,9 @@ class LargePayloadSender:
         return number
 
     def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
-        """Add a payload to the bundle, the large payloads that will share the next frame.
+        """Add a payload to ``bundle``, so that it shares the next frame with other large payloads.
 
-        Returns the payload's record number, or 0 if it was not added because no burst is in progress or there is no
-        room.
+        Returns the payload's record number. Returns 0 if no burst is in progress, or if the payload does not fit.
         """
         outbox = self._outbox
         number = outbox.next_record
@@ -225,8 +224,8 @@ class LargePayloadSender:
                     ticket = self._outbox.new_ticket()
         finally:
             self.chunk_lock.leave()
-            # When this sender was woken, room was set aside for its whole remaining payload, but it sent one chunk at
-            # most. Wake other senders to use what is left.
+            # The outbox reserved room for the whole remaining payload when it last woke this sender. At most one chunk
+            # was sent since then, so offer the unused room to other senders.
             self._outbox.wake_senders()
 
     async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
@@ -259,10 +258,10 @@ class LargePayloadSender:
         return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
 
     def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
-        """Whether the waiting senders of this priority may send between two chunks of a message to ``mailbox``.
+        """Whether the waiting messages of this priority may be sent between two chunks of a message to ``mailbox``.
 
-        The result is False if any waiting message also needs chunks, since the receiver reassembles one message at a
-        time. It is also False if one is for the same mailbox, where it would arrive out of order.
+        Each waiting message must fit in one piece, because the receiver reassembles one message at a time. Each must
+        also be for a different mailbox, so that no mailbox gets its messages out of order.
         """
         whole_bytes = self._congestion.whole_bytes
         return not any(
@@ -273,7 +272,7 @@ class LargePayloadSender:
     def send_chunk(
         self, route: Route, view: memoryview, offset: int, end: int, correlation: int | None, label: Label | None
     ) -> int:
-        """Send a frame of one record, whose payload is an attachment. Returns the record's number."""
+        """Send ``view[offset:end]`` as one record in its own frame, and return the record's number."""
         record_group = RecordGroup(
             route.kind,
             route.to_agent,
@@ -306,7 +305,7 @@ class LargePayloadSender:
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Set the route's TTL to the time left until ``expires_at``. No other message may share the route."""
+        """Set the route's TTL to the time left until ``expires_at``. The route must belong to a single message."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
 

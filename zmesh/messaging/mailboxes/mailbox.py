@@ -56,12 +56,12 @@ CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
 # By default, a mailbox holds this many messages. Most mailboxes reach their limit in bytes first.
 DEFAULT_LIMIT: Final = 10_000
-# When this many handlers of a batch have suspended, the rest start in the next tick of the event loop, so that short
-# handlers can finish first. With a thousand alive at once, garbage collection doubles the cost of each handler.
+# After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
+# With a thousand suspended handlers, garbage collection would double the cost of each handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-# A new policy can be applied to a sender only once the registry lists that sender, so the check is retried for this
-# long. The registry learns of an agent within 1 s, or 3 s in a large mesh.
+# After a policy change, the node waits this long for unknown senders to appear in the registry, so that it can check
+# their rights. A new agent appears within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
@@ -113,10 +113,9 @@ class Mailbox:
         # If true, a full mailbox drops messages instead of making senders wait. Published messages and messages from
         # this node are then exempt from flow control.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # When a handler suspends, its message normally returns its credit, and counts towards the node-wide
-        # ``_in_flight`` buffer instead. These two fields count the bytes of the exceptions. ``_held_credit_bytes`` is
-        # for messages that keep their link's credit because the buffer is full. ``_unmetered_bytes`` is for messages
-        # that are exempt from flow control.
+        # The messages of suspended handlers normally count towards the node-wide ``_in_flight`` buffer. Messages that
+        # do not fit there keep their link's credit, and count towards ``_held_credit_bytes``. Messages that are exempt
+        # from flow control count towards ``_unmetered_bytes``.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -131,7 +130,7 @@ class Mailbox:
         self._reporter = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, handler=handler
         )
-        # Only the backlog changes this queue. The hot path reads the queue's length directly, to save a call.
+        # ``self.backlog`` owns this queue. The mailbox only reads its length, which saves a call on the hot path.
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
         self.reader = BacklogReader(
@@ -158,7 +157,7 @@ class Mailbox:
 
     @property
     def queued(self) -> int:
-        """How many messages wait for a handler, or to be read."""
+        """The number of messages in the backlog."""
         return self.backlog.queued
 
     @property
@@ -241,11 +240,12 @@ class Mailbox:
         mailboxes: Mailboxes,
         admitted: Container[object],
     ) -> None:
-        """Call the handlers of messages to different agents. This is ``deliver`` and ``_run``, inlined for speed.
+        """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
 
-        The coroutine returns early if a message cannot be handled at once, and the caller must pass that message to
-        ``deliver``. It also returns if a handler has cancelled the task or set a context variable, which must not
-        affect the next agent. If the coroutine suspends, the caller must call ``hold_interleaved``.
+        If the coroutine suspends, the caller must call ``hold_interleaved``. The coroutine returns early if:
+
+        - A message cannot be handled at once. The caller must pass that message to ``deliver``.
+        - A handler has cancelled the task or set a context variable. The next agent must not inherit that state.
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
@@ -311,11 +311,11 @@ class Mailbox:
             self._starter.call_soon(self._start_backlog)
 
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
-        """Account for a handler that has just suspended. Returns 1 if its message keeps its credit, else 0.
+        """Track a handler that has just suspended. Returns 1 if the message still holds credit, else 0.
 
-        All agents of this node share a link's credit, so a slow handler that kept credit would block the others. The
-        message therefore counts towards the ``_in_flight`` buffer instead. If that buffer is full, the message keeps
-        its credit, and the agent stops starting handlers once it holds its share of the link's credit.
+        All agents of this node share a link's credit, so one slow handler could block them all. To avoid that, the
+        message releases its credit and counts towards the ``_in_flight`` buffer instead. If the buffer is full, the
+        message keeps its credit. An agent that holds too much credit stops starting handlers.
         """
         handlers = self._handlers
         if work.message._stream_state is None:
@@ -387,7 +387,7 @@ class Mailbox:
     async def _trace(
         self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
     ) -> None:
-        """Handle a batch with ``begin`` (``_run`` or ``_answer``), in the tracing context of each message."""
+        """Call ``begin`` so that each message is handled in its tracing context."""
         scope = self._tracing.without_spans(batch.trace) if batch.trace else None
         if scope is not None:
             if batch.trace is OWN_TRACES:
@@ -405,8 +405,8 @@ class Mailbox:
     async def _run(self, batch: Batch, work: RunningHandler) -> None:
         """Handle the messages of a batch, one after the other.
 
-        If a handler suspends, ``_start`` sets ``work.task`` and continues the batch in a new coroutine. This coroutine
-        then ends with that handler.
+        If a handler suspends, this coroutine finishes only that handler. ``_start`` sets ``work.task``, and creates a
+        new coroutine for the rest of the batch.
         """
         handler = self._handler
         always_awaitable = self._always_awaitable
@@ -441,7 +441,7 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            # Force the call of ``admit`` below, which checks whether each stream can be resumed.
+            # Disable the fast path below, so that ``admit`` can refuse a stream that cannot be resumed.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         try:
@@ -479,9 +479,10 @@ class Mailbox:
     async def _complete(
         self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
-        """Finish a handler's result that is not plain bytes: await an awaitable, and consume a generator.
+        """Turn the awaitable or generator that a handler has returned into a reply.
 
-        A generator's items are sent one by one for a stream request, and are otherwise returned as one joined answer.
+        If the requester asked for a stream, a generator's items are sent one by one. Otherwise, they are joined and
+        returned.
         """
         token = DEADLINE.set(batch.deadline)
         try:
@@ -496,7 +497,7 @@ class Mailbox:
 
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        # Start handlers for about as long as other work has taken since ``_pause``. With a fixed number per tick, a
+        # The longer the event loop's last tick took, the more handlers are started now. With a fixed number per tick, a
         # busy event loop would starve this mailbox.
         max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
         self._is_start_scheduled = False
@@ -562,14 +563,15 @@ class Mailbox:
     # -- requests without a task ---------------------------------------------------------------------------------------
 
     def defer_requests(self, handler: DeferringHandler) -> None:
-        """Set a faster handler for requests, which returns bytes or a ``DeferredReply``, and so needs no asyncio task.
+        """Set a second handler that answers plain requests faster, because it needs no asyncio task.
 
-        It must give the same answers as the agent's handler, which still gets messages, streams and traced requests.
+        ``handler`` returns bytes or a ``DeferredReply``, and must give the same answers as the main handler. The main
+        handler still gets one-way messages, streams, durable messages and traced requests.
         """
         self._deferring_handler = handler
 
     def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
-        """Like ``_start``, for the handler set by ``defer_requests``. No tasks are created, so it never pauses."""
+        """Pass a batch of requests to the handler from ``defer_requests``. Returns how many still hold credit."""
         in_flight = 0
         count = batch.left
         context = self._starter.new_context()
@@ -638,7 +640,7 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
+        """Mark the requests with these record numbers as cancelled, both in the backlog and in ``reader``."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -648,14 +650,14 @@ class Mailbox:
             self.failures.given_up(message._deadline)
 
     def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """The stream state of a request that is queued, or was read but not answered. None for any other request."""
+        """Return the stream state of an unanswered request, or None if neither the backlog nor ``reader`` has it."""
         for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
             if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 return batch.stream_state_of(number)
         return self.reader.unanswered.stream_state_of(outbox, number)
 
     def abandon(self, outbox: Outbox, reason: str) -> None:
-        """Mark the requests that came over ``outbox``, whose node is gone, so that they are dropped later."""
+        """Mark a lost peer's requests, so that they are dropped later. ``outbox`` identifies the peer."""
         for batch in self.backlog:
             if batch.reply_to is outbox:
                 batch.lost = reason
@@ -678,7 +680,7 @@ class Mailbox:
         self._is_saturated = True
 
     def close(self) -> None:
-        """Drop and count the messages that wait, tell their requesters, and end the readers."""
+        """Drop the queued messages and report them as lost. Any ``async for`` loops over the agent end."""
         self.closed = True
         if self._handlers.last_started is self:
             self._handlers.last_started = None
@@ -753,7 +755,10 @@ class RunningHandlers:
         return self._by_message.get((origin, number))
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
-        """Return the numbers whose messages are queued or have a suspended handler. Do not call this in a handler."""
+        """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
+
+        Do not call this from a handler, because a handler is only tracked once it suspends.
+        """
         self._index_all()
         works = self._by_message
         found = {number for number in numbers if (origin, number) in works} if works else set()
@@ -791,9 +796,9 @@ class RunningHandlers:
     # -- records about requests ----------------------------------------------------------------------------------------
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
-        """Process CANCEL, CREDIT and WATCH records about requests that came over ``outbox``. They hold no credit.
+        """Apply a peer's CANCEL, CREDIT or WATCH records to that peer's open requests.
 
-        Raises ``ProtocolViolation``.
+        Returns 0, because these records never hold link credit. Raises ``ProtocolViolation``.
         """
         numbers = record_group.correlations or []
         kind = record_group.kind
@@ -820,7 +825,7 @@ class RunningHandlers:
             mailbox.cancel(outbox, dict.fromkeys(waiting))
 
     def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
-        """The stream state of a request that is being handled, is queued or was read. None for any other request."""
+        """Return the stream state of an unanswered request, or None if there is no such request."""
         work = self.find(outbox.origin, number)
         if work is None:
             mailbox = self._mailboxes.get(to_agent)
@@ -828,7 +833,7 @@ class RunningHandlers:
         return work.message.open_stream_state()
 
     def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
-        """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
+        """Cancel a handler, unless it is already cancelled. Returns False if ``work`` is None."""
         if work is not None and work.task is not None and not work.is_given_up:
             work.is_given_up = True
             work.reason = reason
@@ -850,7 +855,7 @@ class RunningHandlers:
             mailbox.abandon(outbox, reason)
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
-        """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
+        """Cancel the streams that the policy no longer allows. Handlers of ordinary requests keep running."""
         self._index_all()
         for work in list(self._by_message.values()):
             message = work.message
@@ -909,11 +914,11 @@ class RunningHandlers:
 
 
 class InterleavedHandlers(RunningHandler, kw_only=True):
-    """The state of ``Mailbox.run_interleaved``. ``message`` is the message that was taken last."""
+    """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message."""
 
-    # This batch has no messages. It only supplies the origin and the credit that all the messages share.
+    # This empty batch only carries the origin and the credit window, which are the same for all messages.
     batch: Batch
-    # This is the mailbox that handles ``message``, or None if the caller must still pass it to ``Mailbox.deliver``.
+    # This mailbox is handling ``message``. None means that the caller must still deliver the message.
     mailbox: Mailbox | None = None
 
 
@@ -930,8 +935,8 @@ class Mailboxes(dict[int, Mailbox]):
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # After a policy change, senders that the registry does not list yet are checked again later. ``_undecided`` has
-        # their node and agent ids, or is None if all senders must be checked.
+        # A new policy cannot be applied to senders that the registry does not list yet. ``_undecided`` holds their
+        # (node id, agent id) pairs for another check at ``_recheck_at``. None means that every sender needs a check.
         self._recheck_at = self._recheck_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None
         self._sweep_at = 0.0
@@ -942,7 +947,7 @@ class Mailboxes(dict[int, Mailbox]):
     def _sweep(self, now: float) -> float:
         if now < self._sweep_at:
             return self._sweep_at
-        # Sweep less often if there are many mailboxes: 10,000 take several milliseconds.
+        # Sweep less often if there are many mailboxes. A sweep of 10,000 mailboxes takes several milliseconds.
         self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4
         incidents = self._runtime.incidents
         before = self._stuck_agents
@@ -991,13 +996,13 @@ class Mailboxes(dict[int, Mailbox]):
         return mailbox
 
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Start no more handlers, and cancel the running ones except that of the task ``sparing``."""
+        """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
         for mailbox in self.values():
             mailbox.stop_starting()
         await self.handlers.close(sparing)
 
     def policy_changed(self) -> None:
-        """Drop the waiting messages, and end the streams, that the new policy forbids."""
+        """Apply a new access policy to the queued messages and the open streams."""
         now = self._runtime.clock()
         self._recheck_at = now
         self._recheck_until = now + self._runtime.with_min_wait(UNKNOWN_S)
@@ -1006,10 +1011,10 @@ class Mailboxes(dict[int, Mailbox]):
         self._apply_policy(now)
 
     def _apply_policy(self, now: float) -> float:
-        """Drop the queued messages and end the streams that the policy forbids. Returns the time of the next check.
+        """Apply the access policy to queued messages and open streams. Returns the time of the next check.
 
-        A sender that the registry does not list cannot be checked, so it is retried for ``UNKNOWN_S``. After that, its
-        streams are ended. Its queued messages are kept, because it may be an authorized agent that has since closed.
+        If the registry does not list a sender, the check is retried for up to ``UNKNOWN_S``. Then the sender's streams
+        are ended. Its queued messages are kept, because the sender may be an authorized agent that has since closed.
         """
         if now < self._recheck_at:
             return self._recheck_at

@@ -60,7 +60,7 @@ class Claim:
         # This becomes true once the worker has finished the job, released it, or lost it to another worker.
         self.is_settled = False
         self.is_cancelled = False
-        # If a store request fails, for example because it is refused, this error later stops the whole worker.
+        # This is the error of a failed store request. ``Execution.run`` raises it later, which stops the worker.
         self.store_error: NetworkError | None = None
         self._store = store
         self._writer = ChunkWriter(store.strong, wrap_reference)
@@ -112,12 +112,13 @@ class Claim:
     # -- while the function runs ---------------------------------------------------------------------------------------
 
     async def write(self, *writes: Operation) -> bool:
-        """Commit ``writes``, and the job's status if it has changed. Raises ``CancelledError`` if the attempt is over.
+        """Commit ``writes``, together with any change to the job's status.
 
-        Returns False, and has written nothing, if the job has been cancelled meanwhile.
+        Returns False without writing if the job is cancelled during the call. Raises ``CancelledError`` if the attempt
+        is over.
 
-        Calls must not overlap. Each status write requires the status to be unchanged since the previous write.
-        Otherwise, a write that timed out could arrive late, and overwrite a newer status.
+        Calls must not overlap, because the status is written by compare-and-swap. The comparison keeps a delayed write
+        from overwriting a newer status.
         """
         was_cancelled = self.is_cancelled
         while writes or not self.is_status_stored:
@@ -191,7 +192,7 @@ class Claim:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
 
     async def discard_uploads(self) -> None:
-        """Delete the chunks of the large values that the attempt has begun to store, and has not finished."""
+        """Delete the chunks of any large values that were only partly written to the store."""
         await self._writer.aclose()
 
     async def _settle(self, writes: tuple[Operation, ...], if_cancelled: Operation) -> TxnDone | None:
@@ -231,8 +232,8 @@ class Claim:
             first_error = error
 
         async def write() -> TxnDone:
-            # If the claim has changed meanwhile, the transaction will fail its revision check, and the caller needs to
-            # see that. Leave out the writes, or a store with a full disk would refuse the request before checking it.
+            # If the claim has changed, send the transaction without its writes. The store then reports the revision
+            # mismatch, which the caller needs. With the writes, the store might only report a full disk.
             is_outdated = self.is_settled or self.revision != revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
@@ -249,7 +250,8 @@ class Claim:
             return
         reason = f"the job is waiting for space to store a step or its result: {error}"
         self._disk_obstacle = reason[:MAX_OBSTACLE_CHARS]
-        # Assume that the write below succeeds, even if its reply is lost, so that a later write clears the message.
+        # The write below may succeed even if its reply is lost. Treat the "waiting for space" status as stored in any
+        # case, so that a later write clears that status.
         self._stored_record = replace(self._stored_record, obstacle=self._disk_obstacle)
         changed = replace(self._stored_record, changed_ms=self._store.runtime.wall_ms())
         conditions = unchanged(self._open_key, self.revision), unchanged(self._status_key, self._stored_revision)

@@ -44,18 +44,19 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 
 class Unstorable(Exception):
-    """An operation has succeeded, but its result cannot be recorded. Its ``__cause__`` says why."""
+    """Raised when an operation succeeds but its result cannot be recorded. ``__cause__`` is the original error."""
 
 
 class Work(JobOperation):
     """An operation that can be executed, or restored from its recorded result."""
 
-    # These four attributes describe a step's call, and detect changes to its mutable arguments.
+    # The next four attributes are for steps. ``watch`` detects changes to the step's mutable arguments.
     function: Callable[..., Any] | None = None
     step: Step | None = None
     arguments: dict[int | str, Any] | None = None
     watch: ArgumentWatch | None = None
-    # If an earlier try finished after the code had stopped waiting, this try reuses that result instead of running.
+    # This is the result of an earlier try that finished too late, for example after a timeout. If it is set, the
+    # operation returns it instead of running again.
     late_result: bytes | None = None
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
@@ -71,11 +72,12 @@ SCOPE: Final[ContextVar[Scope | None]] = ContextVar("zmesh_job_scope", default=N
 
 
 class Scope:
-    """One run of the body of a job's function, or of one of its steps. The creator must call ``close``.
+    """Runs or replays the operations of one job function or one step. The creator must call ``close``.
 
-    Each scope has its own names, history and clock, because a replay skips a recorded step with all its nested
-    operations. The scope gives each operation a name, and looks the name up in the history. An operation without a
-    recorded outcome runs as soon as the ``Driver`` allows it. The driver delivers both recorded and new outcomes.
+    The scope gives each operation a name, and looks up that name in the recorded history. If no outcome is recorded,
+    the operation runs. A ``Driver`` decides when operations start, and in which order they return.
+
+    Each step has its own scope, because a replay skips a finished step together with all of its nested operations.
     """
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
@@ -96,7 +98,7 @@ class Scope:
             self._set_up()
 
     def _set_up(self) -> None:
-        """Create the recorder and the driver on first use. Most steps have no nested operations, and need neither."""
+        """Create the objects for recording and replay. This is done lazily, because most steps never need them."""
         if self._is_set_up:
             return
         self._is_set_up = True
@@ -110,8 +112,8 @@ class Scope:
         if parent is None or step is None:
             self._names = Names(self.attempt.claim.record.uid)
         else:
-            # Derive nested names exactly as storage format 4 did. Otherwise, an upgrade would change the idempotency
-            # keys and child ids of a running job.
+            # A step's idempotency keys and child job ids are derived from the string that is passed to ``Names``. Build
+            # that string as older zmesh versions did (storage format 4), so that running jobs survive an upgrade.
             tries = (step.legacy_name or step.name).tries
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
@@ -149,7 +151,7 @@ class Scope:
             self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
-        """Derive the next deterministic key for ``identity``, such as a child job's id. The key is not recorded."""
+        """Derive a key from ``identity`` and the call order, without recording it. Child job ids are made this way."""
         self._set_up()
         self._on_loop(self._announce)
         return self._names.take(identity).text
@@ -159,10 +161,9 @@ class Scope:
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
-        """Return the next idempotency key for ``name``. Any thread may call this.
+        """Return the next idempotency key for ``name``. This method is thread-safe.
 
-        If several tasks are running, the history records which one took the key, so that it gets the same key on
-        replay.
+        If several tasks are running, the key is recorded, so that a replay gives each task the same key again.
         """
         self._set_up()
         identity = b"key " + name.encode(errors="replace")
@@ -179,8 +180,8 @@ class Scope:
         if key.is_alone:
             key.name = namesakes.take_next()
         else:
-            # Prefer the key that the history has for this task. If there is none, use the next free key, but leave the
-            # recorded keys alone while other tasks are busy and may still ask for them.
+            # Reuse the key that the history has for this task, if any. Otherwise, take the next unused key. While other
+            # tasks are busy, skip their recorded keys, because those tasks may still ask for them.
             taken = namesakes.take(key.origin, task.number)
             key.name = taken or (namesakes.take_next() if self._tasks.is_idle else namesakes.take_new())
         self._on_loop(partial(self._note_key, key))
@@ -199,8 +200,8 @@ class Scope:
             self._journal.add_barrier()
 
     def _announce(self) -> None:
-        # Idempotency keys are derived from the enclosing step's name. Store that name now, so that the step gets the
-        # same keys if it runs again after a deploy that would have renamed it.
+        # Store the enclosing step's name now, because idempotency keys are derived from it. The keys then stay the
+        # same, even if a new version of the code names the step differently.
         if self._recorder.announce():
             self._journal.flush_soon(0.0)
 
@@ -220,14 +221,14 @@ class Scope:
         return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
-        """Queue the state that a later attempt needs to resume the operation, with the changes to its arguments."""
+        """Record ``data``, which a later attempt needs to resume the operation. Also record any changed arguments."""
         self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
     def rewind(self, error: BaseException) -> bool:
-        """Record that the job or step has raised.
+        """Record that the job or step has raised ``error``, and return whether a retry is safe.
 
-        Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
+        A retry is unsafe if it would repeat a successful step whose result could not be stored.
         """
         return not self._is_set_up or self._recorder.rewind(error)
 
@@ -248,7 +249,10 @@ class Scope:
     # -- the life of an operation --------------------------------------------------------------------------------------
 
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
-        """Name an operation, and return the coroutine that runs it. Names follow the order of calls, not of awaits."""
+        """Give the operation a name for the job's history, and return the coroutine that runs the operation.
+
+        This method is synchronous, so that names do not depend on the order in which the coroutines are awaited.
+        """
         self._set_up()
         digest = self._names.digest_of(b"5 " + operation.identity)
         if operation.spelling is not None:
@@ -311,7 +315,7 @@ class Scope:
             del value
 
     async def _await_name(self, operation: Work) -> None:
-        """If it is unclear which recorded call an operation repeats, wait for the driver to decide that."""
+        """If the operation could match several calls in the job's history, wait until ``Driver`` has chosen one."""
         if operation.namesakes is not None and not operation.name.text:
             self._driver.hold(operation)
             await self._driver.park(operation)
@@ -320,7 +324,7 @@ class Scope:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Release the concurrency slot during a wait that the history does not record, such as a retry's backoff."""
+        """Release the concurrency slot while the job waits, as in a retry's backoff. The wait is not recorded."""
         self._set_up()
         owner = object()
         self._slot.hold()
@@ -340,7 +344,7 @@ class Scope:
             self._slot.release()
         if others and isinstance(owner, JobOperation):
             owner.is_alone = False
-        # If two or more other operations are open, their ``is_alone`` is already false.
+        # An operation that was running alone now overlaps with ``owner``.
         if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):
             first.is_alone = False
         self._driver.open[owner] = None
@@ -353,9 +357,9 @@ class Scope:
             self._slot.hold()
 
     async def _replay(self, operation: Work) -> tuple[bool, Any]:
-        """Wait until the driver either delivers the operation's recorded outcome, or allows the operation to run.
+        """Replay the operation from the job's history, and return ``(True, outcome)``.
 
-        Returns ``(True, outcome)`` in the first case, and ``(False, None)`` in the second.
+        If there is no outcome to replay, wait until the operation is allowed to run, and return ``(False, None)``.
         """
         operation.began = self._recorder.position()
         entry = self._find(operation)
@@ -379,11 +383,14 @@ class Scope:
         return True, value
 
     def _find(self, operation: Work) -> Entry | None:
-        """Return the operation's recorded outcome, if any, and set its ``alias`` and ``opened`` attributes."""
+        """Return the history entry that has the operation's outcome, or None.
+
+        This also sets ``operation.alias`` and ``operation.opened``.
+        """
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
-            # ``legacy_name`` (the name in storage format 4) was taken over from a failed try in another task. The
-            # history entry under that name therefore belongs to a different operation.
+            # Older histories (storage format 4) list operations by ``legacy_name``. Ignore that name here, because it
+            # belongs to a failed operation of another task.
             operation.legacy_name = None
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
@@ -410,7 +417,10 @@ class Scope:
         return entry
 
     def _inherit(self, operation: Work, late: Entry) -> None:
-        """Reuse the result of an earlier try that finished after it was abandoned, if the arguments match."""
+        """Reuse the result in ``late`` if the arguments match.
+
+        ``late`` records an earlier try of the operation, which finished after the job had stopped waiting for it.
+        """
         operation.alias = late.alias
         operation.is_counted = True
         if late.origin.arguments == operation.origin.arguments and not late.changes:
@@ -432,7 +442,7 @@ class Scope:
         return None, None
 
     def _block_for(self, operation: Work, missing: str) -> None:
-        """Block the job, because it used an unrecorded part of a replayed exception. Any thread may call this."""
+        """Block the job, because it needs exception details that were not recorded. This method is thread-safe."""
         if self.attempt.may_diverge or self._lifecycle.is_over:
             return
         reason = encodable(
@@ -473,10 +483,10 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Record that an operation is starting, if a race between timers or tasks may have led to it.
+        """Record the start of an operation that may depend on a race between timers or tasks.
 
-        Otherwise, the race could end differently after a crash. The job would then take another branch, although this
-        operation has already had its effects.
+        Without that entry, the race could end differently in a replay. The job would then take another branch, although
+        the operation has already had side effects.
         """
         is_raced = self._recorder.note_wakeups() or operation.is_shared
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
@@ -581,7 +591,10 @@ class Scope:
             )
 
     def _room_for_changes(self, outcome_bytes: int) -> int:
-        """Return the bytes left for recording argument changes. Half of the history's limit is reserved for results."""
+        """Return how many bytes are available to record the changes that a step has made to its arguments.
+
+        Half of ``MAX_DATA_BYTES`` is reserved for the results of steps.
+        """
         return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._journal.data_bytes)
 
     def _record_changes(self, operation: Work, outcome_bytes: int = 0) -> None:
@@ -589,7 +602,7 @@ class Scope:
             operation.changes = operation.watch.record(self._room_for_changes(outcome_bytes))
 
     def _update_changes(self, operation: Work) -> None:
-        """Record the argument changes again if other steps added to them while the outcome was being stored."""
+        """Record the step's arguments again if other steps changed them while its outcome was being stored."""
         entry = operation.entry
         if operation.watch is None or entry is None:
             return
@@ -609,8 +622,8 @@ class Scope:
                 f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        # Update the argument snapshots only after a success. Later changes are stored relative to those snapshots, so
-        # they must not depend on a failure's entry, which a retry of the job may drop.
+        # Later changes to the arguments are stored relative to a snapshot. Update the snapshot only if the step
+        # succeeded, because a retry of the job may drop a failed step from the history.
         if entry.outcome is EntryOutcome.RESULT:
             operation.watch.advance()
 
