@@ -32,7 +32,7 @@ from harness.runner import (
 KIB = 1024
 # 20 KiB is included because zmesh encodes payloads above 16 KiB differently.
 SIZES = (KIB, 4 * KIB, 16 * KIB, 20 * KIB, 64 * KIB, 256 * KIB, 1024 * KIB)
-# zmesh is measured on every transport in a tuple, and Zenoh only on the first.
+# These are the transports for each kind of benchmark. Zenoh is measured only on the first transport of each kind.
 TRANSPORTS = {"encrypted": (TLS, CURVE), "plain": (UNIX,)}
 RUN_BYTES = {"encrypted": 500_000_000, "plain": 4_000_000_000}
 MAX_COUNT, MIN_COUNT = 500_000, 20  # messages per run

@@ -1,4 +1,4 @@
-"""The driver of ``perf/functions.py``: downloads the other systems, starts the processes, and checks the goals."""
+"""Runs the benchmarks of ``perf/functions.py``, which compare zmesh's function calls with FastAPI, NATS and gRPC."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from harness.runner import OURS, RUN_S, TLS, UNIX, Contender, Goal, Job, Process
 from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
 
 MAP, MAP_CALLS = "map/24", 24
-WARMUP_MS, MEASURED_MS = 250, 1000  # per measured rate
+# Each throughput measurement has a warm-up phase and a measured phase of these lengths.
+WARMUP_MS, MEASURED_MS = 250, 1000
 # These are the kinds of function that each system supports.
 FORMS = {"fastapi": (ASYNC, PLAIN), "nats": (ASYNC,), "grpc": (ASYNC, PLAIN)}
-# These packages are downloaded for FastAPI. If sniffio were missing, httpx would try to import it on every call.
+# The FastAPI benchmark needs these packages. Without sniffio, httpx would repeat a failing import on every call.
 WEB = ("fastapi", "httpx", "uvicorn", "httptools", "sniffio")
 RATES = [f"{form}/{in_flight}" for form in (ASYNC, PLAIN) for in_flight in IN_FLIGHT]
 GOALS = [
@@ -73,7 +74,7 @@ def measure_costs(results: Results, case: str, scale: float, loop: str) -> None:
 
 
 def measure_map(results: Results, case: str, scale: float, loop: str) -> None:
-    """Measure one ``map``, with separate processes for both workers and the caller."""
+    """Measure one call of ``map``. The caller and the two workers each run in their own process."""
     job = partial(Job, count=max(2, int(MAP_CALLS * scale)), size=0, warmup=0, loop=loop)
     with ExitStack() as stack:
         calling = _start(stack, job("map.work"), job("map.work", number=1), job("map.call", number=2))
@@ -89,8 +90,8 @@ def measure_rates(results: Results, system: str, job: Job) -> None:
         for in_flight in IN_FLIGHT:
             results.add(f"{job.pattern}/{in_flight}", contender, calling.ask(RUN_S))
         if system == OURS:
-            # Wait for the caller's final report. If the traffic used the wrong transport, the caller exits without that
-            # report, and ``ask`` raises.
+            # Check that the calls used the intended transport. If they did not, the calling process exits, and ``ask``
+            # raises an error.
             calling.ask()
 
 

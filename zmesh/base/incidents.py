@@ -1,8 +1,8 @@
 """Incidents: refusals, dropped frames and faults that an operator should know of.
 
-Every component reports to an ``IncidentLog``. On the event loop, that is ``NodeRuntime.incidents``. The control thread
-and the relay thread have their own logs, whose incidents are passed to the loop. There the node logs them, and
-publishes them to the program.
+Every component reports to an ``IncidentLog``. Code on the event loop uses ``NodeRuntime.incidents``. The control thread
+and the relay thread each have their own ``IncidentLog``, and forward their incidents to the event loop. The node then
+logs each incident, and passes it to the user's program.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class IncidentKind(enum.StrEnum):
 
     # Finding other nodes
     NOBODY_ANSWERED = "nobody_answered"
-    """No node answered at the given addresses while this node joined."""
+    """This node tried to join the mesh, but no node answered at the configured addresses."""
     NOBODY_FOUND = "nobody_found"
     """No node answers at the remembered addresses of members."""
     SEED_UNANSWERED = "seed_unanswered"
@@ -37,7 +37,7 @@ class IncidentKind(enum.StrEnum):
     DISCOVERY_FAILED = "discovery_failed"
     """A discovery method does not work."""
     NOT_ADVERTISED = "not_advertised"
-    """An advertised, forwarded port leads to another program instead of this node."""
+    """This node does not advertise a forwarded port, because the port leads to another program."""
     UNUSABLE_ADDRESS = "unusable_address"
     """This node is configured to announce an address that others cannot reach."""
     ADDRESSES_UNREADABLE = "addresses_unreadable"
@@ -45,7 +45,7 @@ class IncidentKind(enum.StrEnum):
     ADDRESSES_NOT_STORED = "addresses_not_stored"
     """The file with the addresses of members cannot be written."""
     OTHER_MESH = "other_mesh"
-    """Another mesh is nearby, or a peer sent a CA decision or a policy of another mesh."""
+    """This node discovered another mesh, or received a policy or CA decision that belongs to another mesh."""
     FOREIGN_MESH = "foreign_mesh"
     """The program at an address is not a node of this mesh."""
 
@@ -55,7 +55,7 @@ class IncidentKind(enum.StrEnum):
     NOT_DIALLED = "not_dialled"
     """This node reaches a peer, but the peer has no path back, not even through a relay."""
     NO_PATH = "no_path"
-    """A member and this node cannot connect, neither directly nor through a relay."""
+    """This node has neither a direct nor a relayed path to a member."""
     RELAY_FULL = "relay_full"
     """This node cannot relay for more nodes or connections."""
     LINK_STALLED = "link_stalled"
@@ -79,7 +79,7 @@ class IncidentKind(enum.StrEnum):
     REFUSED_MECHANISM = "refused_mechanism"
     """A client uses ZeroMQ without CURVE."""
     REFUSED_DOMAIN = "refused_domain"
-    """A client connected to a socket that is not one of zmesh's."""
+    """A connection used an unknown ZAP (ZeroMQ authentication) domain."""
     REFUSED_INTRODUCTION = "refused_introduction"
     """This node rejected another node's handshake."""
     REFUSED_UNIX_CONNECTION = "refused_unix_connection"
@@ -113,7 +113,7 @@ class IncidentKind(enum.StrEnum):
     WRONG_CLOCK = "wrong_clock"
     """The clocks of two machines differ by minutes."""
     ENROLMENT_FAILED = "enrolment_failed"
-    """A machine with a join string could not be admitted."""
+    """A machine tried to join the mesh with an invitation, but could not be admitted."""
     CERTIFICATE_EXPIRES = "certificate_expires"
     """This machine's certificate expires soon, or has expired."""
     EXPIRED_CERTIFICATE = "expired_certificate"
@@ -157,7 +157,7 @@ class IncidentKind(enum.StrEnum):
     BUSY_TOO_LONG = "busy_too_long"
     """A node was unresponsive for so long that others may have taken over its jobs."""
     OVERLOADED = "overloaded"
-    """The CPUs are overloaded, so this node detects failures later."""
+    """The CPUs are overloaded, so this node takes longer to detect failures."""
     INTERNAL_ERROR = "internal_error"
     """A background task failed because of a bug in zmesh."""
     SHARED_AGENT_ID = "shared_agent_id"
@@ -173,7 +173,7 @@ class IncidentKind(enum.StrEnum):
     DEAD_LETTER = "dead_letter"
     """The handler of a durable message has failed too often."""
     DEAD_LETTER_DROPPED = "dead_letter_dropped"
-    """The oldest dead letters were deleted because of the limit."""
+    """There were too many dead letters, so the oldest were deleted."""
     INBOX_FULL = "inbox_full"
     """The inbox for durable messages has reached its size limit."""
     JOURNAL_FAILED = "journal_failed"
@@ -193,7 +193,7 @@ class IncidentKind(enum.StrEnum):
     RUN_OVERDUE = "run_overdue"
     """A run of periodic work has not ended, so the next run is skipped."""
     LEASE_LOST = "lease_lost"
-    """This node has lost the lease of a lock, an election or its work."""
+    """This node has lost a lease, for example that of a lock, an election or a singleton."""
     SLOW_LEASE = "slow_lease"
     """The Raft store renews leases slowly, so failover to another node would take longer."""
     INTERVAL_DIFFERS = "interval_differs"
@@ -203,7 +203,7 @@ class IncidentKind(enum.StrEnum):
     RUNS_LEFT_OUT = "runs_left_out"
     """Runs of periodic work were skipped."""
     JOBS_WAITING = "jobs_waiting"
-    """No worker can run a job that this node waits for, or this node may not run jobs."""
+    """This node is waiting for a job that no worker can run, or this node lacks permission to run jobs."""
     JOBS_STALLED = "jobs_stalled"
     """This node cannot store a step, a result or a claim of a job, and tries again."""
     JOBS_BLOCKED = "jobs_blocked"
@@ -219,7 +219,7 @@ class IncidentKind(enum.StrEnum):
     CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"
     """Jobs have waited a long time for a concurrency key that another job holds."""
     JOB_STEPS_UNUSED = "job_steps_unused"
-    """A job has resumed without some recorded steps, so work may be done twice."""
+    """A resumed job finished without using all of its recorded steps, so it may have repeated work."""
     KEYED_FAILED = "keyed_failed"
     """The factory, handler or ``stop()`` of a keyed agent has raised an error."""
     KEYED_HUNG = "keyed_hung"
@@ -239,41 +239,41 @@ class IncidentKind(enum.StrEnum):
     STATE_NOT_STORED = "state_not_stored"
     """Shared state cannot be written to the disk."""
     STATE_MOVE_STALLED = "state_move_stalled"
-    """Shared values cannot move, because their previous replicas are down."""
+    """Shared values cannot move to their new replicas, because too many of the old replicas are down."""
     FORBIDDEN_STATE_KEPT = "forbidden_state_kept"
-    """The disk still has shared values that the node may not read."""
+    """This node still stores shared values that the policy no longer allows it to read."""
     CLOCK_SKEW = "clock_skew"
-    """A write has a time far ahead of this node's clock."""
+    """A write has a timestamp that is far ahead of this node's clock."""
     DISK_SET_BACK = "disk_set_back"
     """This node's disk was rolled back: peers have writes from this node that the disk lacks."""
     STORE_FULL = "store_full"
     """The Raft store or etcd has reached 80% of the size at which it refuses new work."""
     STRONG_FAILED = "strong_failed"
-    """This node cannot keep its copy of the Raft store."""
+    """This node cannot open or write its replica of the Raft store."""
     STRONG_DAMAGED = "strong_damaged"
     """This node's Raft replica is damaged, lost or outdated, so it does not vote."""
     STRONG_STORE_ABSENT = "strong_store_absent"
     """The Raft store cannot be used from this node."""
     STRONG_VOTERS_DIFFER = "strong_voters_differ"
-    """Nodes ask for different numbers of voters."""
+    """Nodes are configured with different numbers of Raft voters."""
     STRONG_FOUNDER_ABSENT = "strong_founder_absent"
     """No node that holds the Raft store can be reached."""
     STRONG_STORE_DIFFERS = "strong_store_differs"
-    """A peer uses another Raft store than this node."""
+    """A peer and this node use different Raft stores."""
 
     # The disk
     DISK_FULL = "disk_full"
     """The disk of the home directory has no room for new data."""
 
-    # Damaged files: the causes of ``JournalLoss``
+    # Damaged files (also used in ``JournalLoss``)
     CORRUPT_MESSAGE = "corrupt_message"
     """A stored message fails its checksum, and is moved to the table ``damaged``."""
     CORRUPT_ATTEMPTS = "corrupt_attempts"
-    """A count of attempts fails its checksum, and starts again at 0."""
+    """A durable message's count of delivery attempts is damaged, and is reset to 0."""
     CORRUPT_MEMBERS = "corrupt_members"
     """A durable group's stored member list is damaged, and is fetched again."""
     CORRUPT_JOURNAL = "corrupt_journal"
-    """A whole file was unreadable, and was renamed."""
+    """A journal file was unreadable, and was renamed."""
     CORRUPT_SHARD = "corrupt_shard"
     """A shard of shared state was damaged, and is restored from its replicas."""
     CORRUPT_LOG = "corrupt_log"
@@ -283,7 +283,7 @@ class IncidentKind(enum.StrEnum):
     REPAIRED_HARD_STATE = "repaired_hard_state"
     """A damaged Raft term and vote were restored from their second copy."""
 
-    # A peer broke the wire specification: the reasons of ``ProtocolViolation``
+    # Protocol errors by a peer (also used in ``ProtocolViolation``)
     WRONG_VERSION = "wrong_version"
     """A peer uses another version of the protocol."""
     OVERSIZE_FRAME = "oversize_frame"
@@ -293,11 +293,11 @@ class IncidentKind(enum.StrEnum):
     CHUNK_OUT_OF_ORDER = "chunk_out_of_order"
     """A part of a large message does not follow the previous part."""
     OVERLAPPING_FRAME = "overlapping_frame"
-    """A frame has both old and new records."""
+    """A frame mixes new records with records that were already received."""
     OVERDRAWN_STREAM = "overdrawn_stream"
     """A peer sent more stream items than flow control allows."""
     IMPOSSIBLE_ACK = "impossible_ack"
-    """A peer acknowledged records that were not sent, or a part of a frame."""
+    """A peer acknowledged records that were never sent, or acknowledged only part of a frame."""
     IMPOSSIBLE_KEPT = "impossible_kept"
     """A peer claims to have stored durable messages that were not sent."""
     IMPOSSIBLE_MATCH = "impossible_match"
@@ -305,13 +305,13 @@ class IncidentKind(enum.StrEnum):
     TOO_MANY_WATCHES = "too_many_watches"
     """A peer watches more strong keys than allowed."""
     NO_STRONG_STORE = "no_strong_store"
-    """A peer asked this node for a Raft store that it does not hold."""
+    """A peer sent a Raft request to this node, but this node has no Raft replica."""
     FORGED_BROADCAST = "forged_broadcast"
     """A broadcast has no valid signature of its origin."""
     FORGED_POLICY = "forged_policy"
     """A policy has an invalid signature."""
     FORGED_RECORD = "forged_record"
-    """A node announced a record of another node, or of another incarnation."""
+    """A node announced a membership record that belongs to another node or incarnation."""
     FORGED_RULING = "forged_ruling"
     """A CA decision, such as a revocation, has no valid signature."""
     MALFORMED_FRAME = "malformed_frame"
@@ -321,7 +321,7 @@ class IncidentKind(enum.StrEnum):
     MALFORMED_POST = "malformed_post"
     """A durable message cannot be decoded."""
     MALFORMED_TREE = "malformed_tree"
-    """A message of the broadcast trees is invalid."""
+    """A message of the broadcast protocol is invalid."""
     MALFORMED_POLICY = "malformed_policy"
     """A signed policy cannot be decoded."""
     MALFORMED_RULING = "malformed_ruling"
@@ -329,7 +329,7 @@ class IncidentKind(enum.StrEnum):
     MALFORMED_STATE = "malformed_state"
     """A message about shared state names an unknown service."""
     MALFORMED_CAUSES = "malformed_causes"
-    """The history of causal writes cannot be decoded."""
+    """The metadata that tracks the causal order of writes cannot be decoded."""
     MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"
     """A message between replicas of shared state is invalid."""
     MALFORMED_STRONG = "malformed_strong"
@@ -362,11 +362,10 @@ class Incident(Struct, frozen=True, kw_only=True):
 
 
 class IncidentLog:
-    """Counts every incident, and reports the first of each kind and source. Used on one thread.
+    """Counts all incidents, but reports only the first for each kind and source, so that repeats do not flood the log.
 
-    A fault often repeats, and a stranger can cause any number of refusals, so reporting each one would flood the log.
-    ``report`` is for single events. ``begin`` and ``end`` are for a fault that lasts, which ``problems`` lists
-    meanwhile.
+    Call ``report`` for a single event. For an ongoing fault, call ``begin`` and later ``end``. Only ``problems`` and
+    ``counts`` are thread-safe.
     """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
@@ -382,7 +381,7 @@ class IncidentLog:
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
         """Count an incident, and report it if it is new. Returns whether it was reported.
 
-        A caller that does its own deduplication passes ``always``: its incident is reported each time, and not counted.
+        With ``always=True``, the incident is reported even if it is a repeat, and it is not counted.
         """
         if always:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
@@ -415,11 +414,11 @@ class IncidentLog:
         self._lasting.get(kind, {}).pop(source, None)
 
     def problems(self) -> list[Incident]:
-        """The faults that have begun and not ended. Safe in any thread."""
+        """Return the ongoing faults. This method is thread-safe."""
         return [incident for lasting in dict(self._lasting).values() for incident in dict(lasting).values()]
 
     def sources(self, kind: IncidentKind) -> list[str]:
-        """The sources of the faults of one kind that have begun and not ended."""
+        """Return the source of each ongoing fault of this kind."""
         return list(self._lasting.get(kind, ()))
 
     def settle(self, kind: IncidentKind, machine: str) -> None:

@@ -1,7 +1,6 @@
-"""The Prometheus metrics of a node. ``MeshCollector`` converts its statistics at each scrape.
+"""Exports a node's statistics as Prometheus metrics.
 
-Nothing runs between two scrapes. Every label has a low cardinality: causes, kinds, states, durable functions, and the
-node's own name.
+The metrics are computed at each scrape, and nothing runs between scrapes. All labels have a low cardinality.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
 }
 COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large", "jobs_done", "jobs_failed")
-# By Prometheus's convention, a metric's name ends with its unit.
+# These counters are renamed, because the name of a Prometheus metric should end with its unit.
 BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}
 GAUGES: Final[Mapping[str, str]] = {
     "handlers_running": "Handlers that are currently running.",
@@ -80,7 +79,7 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
     IncidentKind.AUDIT_FAILED: "not_written",
     IncidentKind.AUDIT_REWOUND: "damaged_elsewhere",
 }
-# Only machines whose certificates expire within this time get a series, and at most ``MAX_EXPIRING`` of them.
+# A machine's certificate appears in the metrics only if it expires within this time.
 EXPIRING_MS: Final = 60 * 86_400_000
 MAX_EXPIRING: Final = 20
 # The list of expiring certificates is cached for this long, because reading it verifies a signature for each machine.
@@ -92,7 +91,10 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 
 
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
-    """Refresh the store's size, and return the mesh's job counts. The list is empty if the store does not answer."""
+    """Return the mesh's job counts, or an empty list if the Raft store does not answer.
+
+    This also updates the cached size of the store, for the metric ``zmesh_store_bytes``.
+    """
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
             await network.state.strong_usage()
@@ -129,9 +131,10 @@ class MeshCollector(Collector):
 
         prometheus_client.REGISTRY.register(MeshCollector(network))
 
-    Create it in the network's event loop. Any thread may collect from it. It has no metrics while the network is not
-    joined. A scrape on the event loop's thread cannot wait for the Raft store, so it reports the job counts that the
-    previous scrape requested.
+    Create the collector in the network's event loop. It has metrics only while the node is in a mesh.
+
+    Any thread may scrape it. On the event loop's own thread, the job counts lag by one scrape, because that thread
+    cannot block to read them from the Raft store.
     """
 
     def __init__(self, network: AgentNetwork) -> None:
@@ -323,7 +326,7 @@ def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
 
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    """Yield the number of nodes and agents in each state as this node sees them, and the relay and overload gauges."""
+    """Yield gauges for relayed nodes, for CPU overload, and for the number of nodes and agents in each state."""
     listed = network.registry.nodes()
     relayed = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
     yield _gauge(

@@ -1,7 +1,7 @@
-"""Access tokens, with which programs, browsers and people outside the mesh authenticate to a machine's gateways.
+"""Access tokens, which clients outside the mesh use to authenticate to a machine's gateways.
 
-The file ``HOME/MESH/tokens.msgpack`` only has their hashes, so that somebody who reads it cannot use them. All gateways
-of the machine check the file at each use, so new and revoked tokens take effect at once.
+The file ``HOME/MESH/tokens.msgpack`` stores only hashes, so reading the file does not reveal any token. A gateway
+checks the file whenever a token is used, so creating or revoking a token takes effect at once.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     name: str
     """The token's name, which appears in logs and is used to revoke the token."""
     digest: bytes
-    """The SHA-256 digest of the secret or, for a CURVE token, the public key as 40 Z85 characters."""
+    """The SHA-256 digest of the secret. For a CURVE token, this is the Z85-encoded public key instead."""
     made_ms: int
     """When the token was created, in milliseconds since the epoch."""
     expires_ms: int
@@ -76,7 +76,7 @@ class TokenFile(StoredRecord):
 
 
 class GatewayKeyFile(StoredRecord):
-    """``HOME/MESH/gateway-key.msgpack``: the secret CURVE key of this machine's ZeroMQ frontends, in Z85."""
+    """The contents of ``HOME/MESH/gateway-key.msgpack``: the ZeroMQ gateway's secret CURVE key, encoded as Z85."""
 
     file_kind = "gateway-key"
 
@@ -84,7 +84,7 @@ class GatewayKeyFile(StoredRecord):
 
 
 def limits_of(may: Sequence[str]) -> Policy:
-    """Convert sentences such as ``ask summarize`` or ``read rooms/>`` to a policy. Raises ``UsageError``."""
+    """Convert permissions such as ``ask summarize`` to a policy. Raises ``UsageError`` if one is invalid."""
     nobody = Policy((), ())
     prefix = f"{EVERYONE} may "
     try:
@@ -101,10 +101,10 @@ _remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)
 
 @exported_from("zmesh.security")
 class Tokens:
-    """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used.
+    """Manages this machine's access tokens for one mesh.
 
-    A token is a random secret that a client presents to a gateway instead of a certificate. ``make`` returns it
-    once, and stores only its hash, with its roles and its expiry.
+    A token is a random secret that a client presents to a gateway instead of a certificate. ``make`` returns the secret
+    once, and only a hash is stored. Every method raises ``KeystoreError`` if the token file cannot be used.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -129,7 +129,7 @@ class Tokens:
     def known(self) -> Mapping[bytes, Token]:
         """Return all tokens by digest, including expired tokens. The same object is returned until the file changes.
 
-        ``make`` and ``revoke`` are in effect when they return. Any other change to the file takes effect within 2 ms.
+        Changes by ``make`` and ``revoke`` are visible immediately. Other changes to the file are visible within 2 ms.
         """
         if (now := time.monotonic()) < self._fresh_until:
             return self._known
@@ -154,7 +154,10 @@ class Tokens:
     def make(
         self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
     ) -> tuple[str, Token]:
-        """Create a bearer token. Returns its secret, which is not stored, and its record. Raises ``UsageError``."""
+        """Create a bearer token, and return ``(secret, token)``. The secret is not stored.
+
+        Raises ``UsageError`` if the name is taken, or if an argument is invalid.
+        """
         text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         return text, self._add(hashlib.sha256(text.encode()).digest(), name, now_ms, valid_s, roles, may)
 
@@ -171,7 +174,7 @@ class Tokens:
             may: Further restrictions, such as ``ask summarize``.
 
         Returns:
-            The secret key in Z85, which is not stored, and the record, whose ``digest`` is the public key.
+            ``(secret_key, token)``. The secret key is in Z85, and is not stored. ``token.digest`` is the public key.
 
         Raises:
             UsageError: The name is taken, or an argument is invalid.

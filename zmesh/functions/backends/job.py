@@ -88,7 +88,7 @@ class LocalJob:
         status = item_at(done, 0)
         json = item_at(done, 1)
         current = None if status is None else read_record(status.value)
-        # If the job was deleted meanwhile, its JSON result may have been deleted too.
+        # Check that the job still exists. Deleting a job also deletes its JSON result.
         if current is None or current.uid != record.uid:
             raise self._expired()
         if json is None:
@@ -194,7 +194,8 @@ class LocalJob:
             await store.answer_early(self.id, data, _checked_question_id(question_id))
             return
         if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
-            # Remove the class names, because a worker of an earlier version would mistake them for fields.
+            # The serialized answer is tagged with class names. Remove these tags, because a worker with an older
+            # version of zmesh would mistake them for fields.
             data = write(read_untyped(data))
         await store.answer(self.id, data, question_id)
 

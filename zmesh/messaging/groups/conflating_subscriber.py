@@ -1,14 +1,14 @@
-"""Conflation at the subscriber: agents that have joined a group with ``newest=True``.
+"""Delivers messages to agents that have joined a group with ``newest=True``.
 
-Such an agent wants the latest value, like a camera's current frame, and never a backlog. A newer message replaces an
-older one of the same *subject*, which is a group, a publishing agent and a key.
+Such an agent wants only the latest value, like a camera's current frame. A message's *subject* is the tuple (group,
+sender, key). A newer message replaces an older one with the same subject. This is called conflation.
 
-Delivery is pulled, so that no queue can form. The publisher (``conflating_publisher.py``) sends one batch of its latest
-messages, called a *round*, and waits until this node requests the next. If a message has become stale here before the
-agent is ready for it, this node first sends a *refresh request*, which asks for newer messages of the waiting subjects.
+The subscriber pulls messages, so that no queue can form. The publisher (``conflating_publisher.py``) sends one batch of
+its latest messages, called a *round*, and waits until this node requests the next. A message can become stale while it
+waits for a busy agent. This node then sends a *refresh request*, which asks the publisher for newer messages.
 
-``ConflatingSubscribers`` receives the rounds for the whole node, and keeps the protocol state in a ``ConflatedFeed``
-per publisher, subscription and priority. Each agent has a ``ConflatingSubscriber``, which fills its mailbox.
+``ConflatingSubscribers`` receives the rounds for the whole node. Each agent has a ``ConflatingSubscriber``, which fills
+the agent's mailbox.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 
-# A message that has waited longer than this, about one video frame, may have been superseded.
+# A message counts as stale after waiting this long, which is about the duration of one video frame.
 STALE_S: Final = 0.03
 # Before delivering a stale message, this node asks the publisher for a newer one, and waits this long for the reply.
 REFRESH_TIMEOUT_S: Final = 0.25
@@ -78,7 +78,7 @@ MAX_PASSED_OVER: Final = 2
 
 
 class ConflatedFeed:
-    """The protocol state of one ``newest=True`` subscription at one publisher, for one priority."""
+    """The state of a ``newest=True`` subscription. There is one instance for each publishing node and priority."""
 
     __slots__ = (
         "delay_ms",
@@ -93,21 +93,21 @@ class ConflatedFeed:
     )
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
-        """``topic`` is empty if the publisher's zmesh version predates ``newest=True``, and so sends every message."""
+        """``topic`` is empty if the publisher runs an old version of zmesh that does not support ``newest=True``."""
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
         self.priority = priority
         # This is true while the publisher is waiting for this node to request the next batch.
         self.needs_request = False
-        # This node has asked the publisher for newer messages of each (group, agent, key) here, and has no reply yet.
+        # While a request for newer messages is unanswered, this lists the requested (group, sender, key) tuples.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
-        # This estimates the round-trip time to the publisher. A message that has waited less than that is delivered
-        # without asking for a newer one, since asking would take longer than the message has waited.
+        # This is the estimated round-trip time to the publisher. A message that is younger than this never counts as
+        # stale, because fetching a newer message would take too long.
         self.rtt_s = 0.0
-        # This is the normal difference between a batch's arrival time and its send timestamp, including the offset
-        # between the two clocks. If a batch takes 50 ms longer than this, its messages count as 50 ms old.
+        # This is the normal transit time from the publisher, including any offset between the two clocks. If a batch
+        # takes longer to arrive, the extra time counts as the age of its messages.
         self.delay_ms = 0
 
 
@@ -142,9 +142,11 @@ class InFlightCredit:
 class ConflatingSubscriber:
     """Delivers messages to one agent that has subscribed with ``newest=True``.
 
-    The agent gets one message of each priority at a time. The next batch is requested only when the agent is ready for
-    it, so that the batch is fresh. A message may still become stale on this node, if the process was frozen or the
-    agent was busy with another publisher. Then the subscriber first asks the publisher whether there is a newer one.
+    Publishers send their latest messages in batches. To keep the messages fresh, this class requests a batch only when
+    the agent is ready. The agent gets one message per priority at a time.
+
+    A message can still become stale here, for example while the agent is busy. Before delivering a stale message, this
+    class asks the publisher for a newer one.
     """
 
     def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
@@ -159,13 +161,13 @@ class ConflatingSubscriber:
         # Both lists are indexed by priority. Within one priority, the subscriptions are served round-robin.
         self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
-        # This has the highest message number seen for each subject, to drop duplicates. A message can arrive both live
-        # and as a retained message, or, if it is urgent, over both the link and the PUB socket.
+        # This holds the highest message number seen for each (group, sender, key), and is used to drop duplicates. For
+        # example, a message can arrive once live, and again as a retained message.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        # This counts the other messages that the agent has taken while a ``newest=True`` message was waiting.
+        # This counts how often another message has gone ahead of a waiting ``newest=True`` message.
         self._passed_over = 0
-        # This counts the consecutive deliveries during which a message of lower priority was waiting. When it reaches
-        # ``FAIRNESS_INTERVAL``, the lowest priority is served first, so that it does not starve.
+        # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
+        # ``FAIRNESS_INTERVAL``, the lowest priority goes first, to prevent starvation.
         self._overtaken = 0
         # This is true while delivery is paused, because the publisher was asked whether it has a newer message.
         self._awaits_refresh = False
@@ -180,9 +182,9 @@ class ConflatingSubscriber:
             self._seen.clear()
 
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
-        """Queue messages for the agent, replacing older messages of the same subjects.
+        """Queue messages for the agent. Each replaces any older message with the same group, sender and key.
 
-        A call with no messages still has an effect: once the agent is ready, the publisher is asked for its next batch.
+        Even if ``messages`` is empty, this subscriber requests the publisher's next batch once the agent is ready.
         """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
@@ -220,7 +222,7 @@ class ConflatingSubscriber:
             pending.fresh_at.update((subject, now) for subject in subjects if subject in pending.fresh_at)
 
     def drop(self, topic: bytes, cause: LossCause | None = None) -> None:
-        """End a subscription. With a ``cause``, the messages that wait count as lost."""
+        """End a subscription, and discard its queued messages. If ``cause`` is given, report the messages as lost."""
         del self.topics[topic]
         for by_feed in self._pending:
             for feed in [feed for feed in by_feed if feed.topic == topic or not self.topics]:
@@ -247,9 +249,9 @@ class ConflatingSubscriber:
                 pass
 
     def _deliver_next(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
-        """Deliver at most one waiting message to the agent, and return whether one was taken from the queue.
+        """Deliver the next queued message, if possible. Returns whether a message was taken from the queue.
 
-        Publishers whose messages have all been delivered are first asked for their next batch.
+        If no message from a publisher is left in the queue, this method also requests that publisher's next batch.
         """
         is_ready = not self._awaits_refresh and self._is_ready()
         for feed in [feed for feed, pending in by_feed.items() if not pending.fresh_at]:
@@ -270,9 +272,9 @@ class ConflatingSubscriber:
         return False
 
     def _is_ready(self) -> bool:
-        """Whether a message may be put into the agent's mailbox now.
+        """Return whether a ``newest=True`` message can be put into the agent's mailbox now.
 
-        That is the case if the agent is free, or has taken ``MAX_PASSED_OVER`` other messages while this one waited.
+        The message must wait until the agent is free, or until ``MAX_PASSED_OVER`` other messages have gone first.
         """
         if not self._mailbox.is_occupied:
             self._passed_over = 0
@@ -286,17 +288,17 @@ class ConflatingSubscriber:
         self.wake()
 
     def _request_round(self, feed: ConflatedFeed) -> None:
-        # Do not request a batch while this node is waiting for newer versions of stale messages. The agent gets those
-        # first, and the batch would become stale in the meantime.
+        # If this node has asked the publisher to replace stale messages, postpone the request for the next batch.
+        # Otherwise, that batch would become stale while the agent handles the replacements.
         if feed.needs_request and not feed.refreshing:
             feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
     def _ensure_fresh(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
-        """Return whether a subject's waiting message may be delivered now.
+        """Return whether the message that is queued under ``subject`` can be delivered now.
 
-        If the message is stale, this asks the publisher for a newer one, and returns False until the reply or a
-        timeout.
+        If the message is stale, this method asks the publisher for a newer one. The result is then False until the
+        publisher replies or the request times out.
         """
         now = self._runtime.clock()
         if now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s) or not feed.topic:
@@ -379,11 +381,10 @@ class DueSubscribers:
 
 
 class ConflatingSubscribers:
-    """The agents of this node that have joined groups for the newest message only.
+    """Manages all agents of this node that have subscribed with ``newest=True``.
 
-    This class receives the rounds from publishers, estimates how old they are, and gives each ``ConflatingSubscriber``
-    the messages that match its subscriptions. A publisher of an earlier version sends every message, so its messages
-    are conflated here instead.
+    This class receives batches of messages from publishers, and estimates the age of each batch. It then passes the
+    messages to the ``ConflatingSubscriber`` of each subscribed agent.
     """
 
     def __init__(
@@ -394,7 +395,7 @@ class ConflatingSubscribers:
         unicast: UnicastChannel,
         own: ConflatingPublisher,
     ) -> None:
-        """``own`` is this node's publisher, which serves the subscriptions to locally published messages."""
+        """``own`` supplies the messages that are published on this node."""
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._members = members
@@ -409,7 +410,10 @@ class ConflatingSubscribers:
         unicast.register(ConflatedRound, self._receive)
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
-        """Add an agent, which wants ``last`` retained messages first. Returns the topic of its subscription."""
+        """Subscribe an agent to a group, and return the subscription's topic.
+
+        ``last`` is the number of retained messages that the agent wants.
+        """
         topic = conflated_topic_of(group)
         subscriber = self._by_agent.get(agent_id)
         if subscriber is None:
@@ -445,7 +449,8 @@ class ConflatingSubscribers:
     def _on_members_changed(self, topic: bytes) -> None:
         """Update a subscription after an agent has joined or left it.
 
-        The agent that left may have been about to request the next batch, so all current agents are prompted to do so.
+        A publisher may still be waiting for a departed agent to request more messages. So this method wakes the
+        remaining subscribers, and one of them sends the request.
         """
         subscribers = self.by_topic[topic]
         self._own.subscribe(
@@ -472,19 +477,22 @@ class ConflatingSubscribers:
         ]
 
     def of(self, group: str) -> list[ConflatingSubscriber]:
-        """The conflating subscribers that receive a group, by its name or by a pattern."""
+        """Return the subscribers that have joined ``group``, either by name or with a wildcard pattern."""
         topics = self._index.match(group) if self._index else ()
         return list({subscriber: None for topic in topics for subscriber in self.by_topic[topic]})
 
     # -- publishers ----------------------------------------------------------------------------------------------------
 
     def ask_retained(self, node_id: str, topic: bytes) -> None:
-        """Ask a publisher that has confirmed a subscription for retained messages, if an agent wants them."""
+        """Request a topic's retained messages from a publisher, if a local agent wants them.
+
+        The publisher must already have confirmed the subscription.
+        """
         if last := max((subscriber.topics[topic] for subscriber in self.by_topic.get(topic, ())), default=0):
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def renew(self, node_id: str) -> None:
-        """Forget the pending requests for newer messages, which may have been lost with the node's previous session."""
+        """Forget the unanswered requests to a publisher. They may have been lost when the previous session ended."""
         for feed in self._feeds.get(node_id, {}).values():
             feed.refreshing = []
 
@@ -519,7 +527,10 @@ class ConflatingSubscribers:
         self._accept_round(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
 
     def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
-        """Accept urgent messages sent on the PUB socket to bypass a congested link. Raises ``ProtocolViolation``."""
+        """Accept urgent messages from a publisher's PUB socket. Raises ``ProtocolViolation`` if they are invalid.
+
+        The publisher sends copies of urgent messages on that socket, because the link may be congested.
+        """
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
@@ -548,7 +559,8 @@ class ConflatingSubscribers:
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
         confirmed = feed.refreshing[: round_.covered]
-        # If this batch answers a request for newer messages, it was sent at once, and so measures the round-trip time.
+        # A nonzero ``covered`` marks the reply to this node's request for newer messages. The publisher replies
+        # immediately, so the time since that request is the round-trip time.
         if round_.covered:
             feed.refreshing = []
             feed.delay_ms = delay_ms
@@ -602,7 +614,7 @@ class ConflatingSubscribers:
     def _filter_for(
         self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
     ) -> list[LatestMessage]:
-        """Filter out the agent's own messages, and messages of groups in which the agent is an ordinary member."""
+        """Filter out messages that the agent sent itself, or already gets by a subscription without ``newest=True``."""
         agent_id = subscriber.agent_id
         is_received_by = self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None

@@ -23,7 +23,7 @@ from zmesh.security.propagation import Unreached
 
 # A node reports at most this many publishers and subscribers, so that a report does not block its event loop.
 MAX_ENTRIES: Final = 2000
-# A report is sent in parts of this many entries, which fit into one control message even with the longest names.
+# A report is split into parts of this many entries, so that each part always fits into one control message.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
 # An agent in a queue group counts as slow when this many messages wait for it. Other slow subscribers are detected by
@@ -34,7 +34,10 @@ Entry = ReportedPublisher | ReportedSubscriber
 
 
 class TopicList:
-    """Collects the publishers and subscribers of all nodes. A node learns only of topics that it may subscribe to."""
+    """Asks all nodes for their publishers and subscribers, and answers the same request from other nodes.
+
+    An answer includes only the topics to which the requesting node is allowed to subscribe.
+    """
 
     def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc, groups: Groups) -> None:
         self._runtime = plane.runtime
@@ -45,9 +48,10 @@ class TopicList:
         plane.dispatcher.register_control(AskTopics, self._handle_request)
 
     async def collect(self, pattern: str, timeout_s: float) -> tuple[dict[str, list[Entry]], list[Unreached]]:
-        """Return each node's matching publishers and subscribers, and the nodes whose lists may be incomplete.
+        """Ask all nodes for the publishers and subscribers of the topics that match ``pattern``.
 
-        Raises ``UsageError`` for an invalid pattern.
+        Returns a pair: the entries by node id, and the nodes that gave no complete answer. Raises ``UsageError`` for an
+        invalid pattern.
         """
         checked_group(pattern)
         records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)

@@ -1,10 +1,12 @@
-"""Which neighbours exchange heartbeats, and how often, so that a node's idle cost does not grow with the mesh.
+"""Decides which nodes exchange heartbeats, and how often, so that a node's idle cost does not grow with the mesh.
 
-Any neighbour may propose a failed node's removal, but only a few neighbours need its heartbeats. A killed process is
-detected because its connections close. For other failures, the machines form a ring, and so do the processes within
-each machine. A dead machine or a frozen process is detected by its two neighbours on the ring, which then alert the
-other nodes (``FailureDetector``). Both nodes of a pair compute the same ``Watch`` from the membership view and the
-membership records. If they disagree for a while, the node that expects heartbeats asks for them.
+Detecting a killed process needs no heartbeats, because its connections close. Heartbeats are needed to detect a dead
+machine or a frozen process. For this purpose, the machines form a ring, and so do the processes on each machine. A node
+exchanges heartbeats with the nodes next to it in a ring. If one of those falls silent, the node alerts the others (see
+``FailureDetector``).
+
+A ``Watch`` says how two nodes observe each other. Both nodes compute it independently from their membership data. If
+their results differ for a while, the node that expects heartbeats requests them.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import Alive, relays_of
 from zmesh.registry.protocol.view import NodeKind, View, ring_positions
 
-# In a large mesh, neighbours on the same machine exchange heartbeats only once in this many intervals, to save CPU
-# time. They cannot omit heartbeats entirely, because removing a failed node takes accusations from three neighbours.
+# In a large mesh, the heartbeat interval within a machine is multiplied by this factor, to save CPU time. These
+# heartbeats are still needed, because a failed node is removed only after three neighbours have reported it.
 WIDE_LOCAL_INTERVALS: Final = 3
 
 
@@ -33,13 +35,16 @@ class Watch(enum.Enum):
     CONNECTED = enum.auto()
     # The nodes are not connected, unless they have other traffic.
     NONE = enum.auto()
-    # The choice depends on the neighbour's membership record, which has not arrived yet. Until then, this node asks the
-    # neighbour for a heartbeat whenever it is silent.
+    # This node cannot choose yet, because the neighbour's membership record has not arrived. Meanwhile, this node
+    # requests a heartbeat whenever the neighbour is silent.
     UNDECIDED = enum.auto()
 
 
 def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
-    """Return the heartbeat timings for two processes on one machine, where silence can only mean a frozen process."""
+    """Return the heartbeat timings for two nodes on the same machine.
+
+    Such nodes need fewer heartbeats, because there is no network between them that could fail.
+    """
     wide = settings.wide
     if view.is_small_mesh:
         return wide
@@ -48,7 +53,10 @@ def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
 
 
 def plan_watches(view: View, own: Alive, own_kind: NodeKind, kinds: Mapping[str, NodeKind | None]) -> dict[str, Watch]:
-    """Choose a ``Watch`` for each neighbour in ``kinds``. A kind is None until the membership record has arrived."""
+    """Decide how this node observes each of its neighbours.
+
+    ``kinds`` maps each neighbour's id to its ``NodeKind``, or to None if that is not known yet.
+    """
     if own_kind is NodeKind.EARLIER:
         return dict.fromkeys(kinds, Watch.FAST)
     if not view.is_small_mesh:
@@ -77,7 +85,10 @@ def _watch_in_wide_view(own: Alive, other: Alive, kind: NodeKind | None) -> Watc
 
 
 class _Machines:
-    """Groups a small mesh by machine. Each machine's oldest non-client, its *delegate*, monitors other machines."""
+    """Groups the nodes of a small mesh by machine.
+
+    The oldest server node on each machine is that machine's *delegate*. The delegates monitor each other.
+    """
 
     def __init__(self, members: Mapping[str, Alive], kinds: Mapping[str, NodeKind | None]) -> None:
         servers = [members[name] for name, kind in kinds.items() if kind is NodeKind.SERVER]
@@ -109,9 +120,10 @@ class _Machines:
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 
     def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
-        """Return the ``Watch`` between a client and ``other``. One non-client, preferably local, monitors each client.
+        """Return how ``client`` and ``other`` observe each other.
 
-        The client also connects to one node of every other machine, to find out whether it needs a relay.
+        A client exchanges heartbeats with one server node, on the same machine if possible. To find out whether it
+        needs a relay, the client also connects to one node on every other machine.
         """
         local = self._rings.get(machine_key(client))
         candidates = local or self._delegates

@@ -40,7 +40,8 @@ def find_class(name: ClassName, function: object) -> type[Exception] | None:
         if _find_loaded(name) is None:
             _rerun_imports(function, module.partition(".")[0])
         return _find_loaded(name) or _find_unique_by_name(name)
-    # A class that is defined in a function exists once per call. Find this job's copy in the step's closures.
+    # The class is defined inside a function, so each call of that function creates a new class. Search the step's
+    # closures for the class that this job uses.
     for each in _reachable_functions(function):
         for value in _closure_of(each):
             if _is_error_class(value) and (value.__module__, value.__qualname__) == (module, qualified_name):
@@ -54,7 +55,10 @@ def is_local(name: ClassName) -> bool:
 
 
 def is_private_to(name: ClassName, function: object) -> bool:
-    """Whether each call of the step defines the class again, so that no ``except`` outside the step can name it."""
+    """Return whether the exception class is defined while the step ``function`` runs.
+
+    Each run of the step then creates a new class, so an ``except`` clause outside the step cannot refer to the class.
+    """
     module, qualified_name = name
     owner = qualified_name.rpartition(".<locals>.")[0]
     owners = [
@@ -62,8 +66,8 @@ def is_private_to(name: ClassName, function: object) -> bool:
         for each in _reachable_functions(function)
         if (each.__module__, each.__code__.co_qualname) == (module, owner)
     ]
-    # If the function that defines the class never raises, it is probably a class factory. The job's code could get the
-    # same class from it and catch that, so the class is not private.
+    # The class counts as private only if the function that defines it has a ``raise`` statement. Otherwise, that
+    # function is probably a class factory, which code outside the step can call too.
     return any(op.opname == "RAISE_VARARGS" for each in owners for op in dis.get_instructions(each))
 
 
@@ -82,7 +86,7 @@ def _find_loaded(name: ClassName) -> type[Exception] | None:
 def _find_unique_by_name(name: ClassName) -> type[Exception] | None:
     """Search all loaded exception classes for the name. Returns None unless exactly one matches.
 
-    This finds a class that is not a module attribute, or has moved within its package or out of a script.
+    Unlike ``_find_loaded``, this finds classes that are not module attributes, and classes that have moved.
     """
     module, qualified_name = name
     classes = [Exception]
@@ -97,7 +101,10 @@ def _find_unique_by_name(name: ClassName) -> type[Exception] | None:
 
 
 def _may_have_moved(old: str, new: str) -> bool:
-    """Whether a class may have moved between these modules. Unrelated packages reuse names such as ``HTTPError``."""
+    """Return whether a class could plausibly have moved from the module ``old`` to the module ``new``.
+
+    Moves between packages do not count, because unrelated packages use the same names, such as ``HTTPError``.
+    """
     return "__main__" in (old, new) or old.partition(".")[0] == new.partition(".")[0]
 
 
@@ -123,7 +130,7 @@ def _rerun_imports(function: object, package: str) -> None:
 
 
 def _imports_of(function: FunctionType) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """The absolute name of each module that a function imports, and the names that it takes from there."""
+    """Yield ``(absolute module name, imported names)`` for each import in the function."""
     package = function.__globals__.get("__package__") or ""
     for code in _codes_of(function.__code__):
         instructions = [op for op in dis.get_instructions(code) if op.opname != "EXTENDED_ARG"]

@@ -1,7 +1,7 @@
-"""Tracks the tasks of a job's code, with event loop hooks that intercept new tasks, timers and threads.
+"""Tracks the asyncio tasks, timers and threads that a job's code starts.
 
-asyncio offers a hook only for creating tasks. So while jobs run, the loop's methods in ``HOOKED`` are wrapped too. The
-wrappers intercept only calls from a job's own code. Calls from zmesh's internals pass through unchanged.
+A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so this module wraps the event
+loop methods in ``HOOKED`` while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
 HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
-# When a hook looks up the stack for the code that set a timer or created a task, it skips these modules' frames.
+# ``_asyncio_frames`` looks past these modules when it searches the stack for the code that created a timer or task.
 ASYNCIO_API: Final = frozenset(
     f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
 )
@@ -33,7 +33,7 @@ ASYNCIO_API: Final = frozenset(
 TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
 # These functions implement ``asyncio.as_completed``. Each maps to its parameter that holds the awaitables.
 AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
-# A task's creation number fills the low bits of its hash, because those decide the iteration order of a set.
+# This many low bits of a task's hash hold the task's sequence number. A set orders its items by the low bits.
 ORDINAL_BITS: Final = 20
 
 
@@ -61,17 +61,24 @@ class TaskTree:
         return all(task.is_idle for task in list(self.running.values()))
 
     def has_passed(self, source: WakeupSource) -> bool:
-        """Whether a recorded timer or thread can no longer appear, because its task has ended or is past that point."""
+        """Return whether it is too late for the replay to start a timer or thread that an earlier attempt recorded.
+
+        It is too late once the task that should start it has ended, or has moved on to a later operation.
+        """
         task = self.running.get(source.task)
         return source.task in self.ended if task is None else task.operations > source.operations
 
 
 class ScopeTask:
-    """One task of a job's code.
+    """An asyncio task that runs a job's code.
 
-    Its *path* is an id that is the same in every attempt, however the tasks interleave. The first part hashes the
-    parent's path, the coroutine's name, and how many tasks of that name the parent has created before. The second part,
-    the *position*, hashes only the counts, so it survives a rename. The scope's main task has the empty path.
+    ``path`` identifies the task, and is the same in every attempt of the job. The main task of a job or step has an
+    empty path. Every other path consists of two hashes:
+
+    - The first covers the parent's path, the coroutine's name and the task's *ordinal*. The ordinal is the number of
+      earlier sibling tasks with the same name.
+    - The second, the *position*, covers only the ordinals of the task and its ancestors. It stays the same if a
+      coroutine is renamed.
     """
 
     def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
@@ -79,7 +86,7 @@ class ScopeTask:
         self.path = path
         # Tasks are numbered in the order in which this attempt creates them.
         self.number = tree.created
-        # This counts the operations that the task has started.
+        # This counts the steps and other recorded operations that the task has started.
         self.operations = 0
         self.awaited_operations = 0
         self.task: asyncio.Task[Any] | None = None
@@ -88,7 +95,10 @@ class ScopeTask:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the task waits only for the replay or for other tasks, and not for I/O. False if in doubt."""
+        """Whether the task is known not to be waiting for I/O.
+
+        For example, an idle task waits for another task, or for the replay to deliver a recorded result.
+        """
         waiter = getattr(self.task, "_fut_waiter", self)
         if isinstance(waiter, _StableFuture):
             return self.tree.clock.is_exact or not waiter.is_wakeup
@@ -107,8 +117,8 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        # The first child inherits its parent's position hash. So wrapping a call in an extra task, as ``wait_for`` may
-        # do, keeps the position by which a replay finds the call.
+        # A replay uses a task's position to find the task's recorded calls. The first child keeps its parent's
+        # position, so that a call is still found if ``wait_for`` moves the call into a new task.
         if ordinal:
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
@@ -133,7 +143,7 @@ OUTPUT_SOURCE: Final[ContextVar[object]] = ContextVar("zmesh_job_output", defaul
 
 
 class _StableTask(asyncio.Task[Any]):
-    """A task whose hash is not its address, so that a set of such tasks has the same order in every attempt."""
+    """A task with a deterministic hash, so that a set of tasks has the same order in every attempt of a job."""
 
     def __init__(self, coroutine: Any, stable_hash: int, **options: Any) -> None:
         self._stable_hash = stable_hash
@@ -144,7 +154,7 @@ class _StableTask(asyncio.Task[Any]):
 
 
 class _StableFuture(asyncio.Future[Any]):
-    """A future with the same hash in every attempt, so that sets such as those of ``asyncio.wait`` keep their order."""
+    """A future with a deterministic hash, so that a set of futures has the same order in every attempt of a job."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: ScopeTask, function: str) -> None:
         self._stable_hash = owner.hash_of(owner.next_ordinal(f"future of {function}"))
@@ -158,7 +168,8 @@ class _StableFuture(asyncio.Future[Any]):
 class _JobCoroutine(Coroutine[Any, Any, Any]):
     """Wraps the coroutine of a job's task, so that ``SystemExit`` fails that task instead of stopping the event loop.
 
-    This is a class because an ``async def`` wrapper that is cancelled before it starts would never await the coroutine.
+    An ``async def`` wrapper would not work. If the task were cancelled before it started, the wrapped coroutine would
+    never be awaited.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], task: ScopeTask) -> None:
@@ -203,7 +214,10 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
 
 def _asyncio_frames() -> list[FrameType] | None:
-    """The asyncio frames that led to a hook, innermost first; None if the caller is not a job's code."""
+    """Return the asyncio stack frames between a job's code and the current event loop hook, innermost first.
+
+    Returns None if the call did not come from a job's code.
+    """
     frames = []
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -212,8 +226,8 @@ def _asyncio_frames() -> list[FrameType] | None:
             frames.append(frame)
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This frame is zmesh's wrapper of a job's task. The task runs an asyncio coroutine, such as ``sleep``,
-            # directly, so the stack has no frame of the user's code.
+            # This frame is zmesh's wrapper around a job's task. Such a task can have no frame of user code, as in
+            # ``create_task(asyncio.sleep(1))``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -234,7 +248,7 @@ class LoopHooks:
         self._call_later = loop.call_later
         self._create_future = loop.create_future
         self._run_in_executor = loop.run_in_executor
-        # On a loop without a ``__dict__``, only task creation is hooked.
+        # The method wrappers are installed in the loop's ``__dict__``. A loop without one gets only the task factory.
         self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
         self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
         # The tasks for ``as_completed`` are created in argument order, and kept here until asyncio asks for them.
@@ -293,8 +307,8 @@ class LoopHooks:
     def create_future(self) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
-        # A task that awaits a ``_StableFuture`` may be considered idle, meaning that it is not waiting for I/O.
-        # Libraries do wait for I/O through ``Event`` and ``Condition``, so those get an ordinary future.
+        # ``ScopeTask.is_idle`` assumes that a ``_StableFuture`` is not used to wait for I/O. Libraries do use ``Event``
+        # and ``Condition`` to wait for I/O, so these two classes get an ordinary future.
         if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
             return self._create_future()
         return _StableFuture(self._loop, task, frames[-1].f_code.co_name)
@@ -338,9 +352,8 @@ class LoopHooks:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
         if frames is not None and executor is None:
-            # Wrap ``func`` in a frame that is labelled with the job, so that ``task_stack`` can find the thread for a
-            # stack dump. This must be the innermost wrapper, because ``task_stack`` inspects the argument of
-            # ``run_call``.
+            # Add a stack frame that is named after the job, so that a stack dump (``task_stack``) can find this thread.
+            # Apply this wrapper first, because ``task_stack`` expects it to wrap ``func`` directly.
             func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
@@ -366,7 +379,10 @@ def _call_with_output_source(source: object, function: Callable[..., Any], *args
 
 
 def _arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
-    """The coroutines passed to ``as_completed``, in order. asyncio would start them in the order of a set."""
+    """Return the coroutines that were passed to ``as_completed``, in their original order.
+
+    asyncio puts them into a set, which loses the order. The list is empty if ``frames`` has no ``as_completed`` call.
+    """
     for frame in frames:
         if frame.f_code.co_qualname in AS_COMPLETED:
             given = frame.f_locals.get(AS_COMPLETED[frame.f_code.co_qualname])
