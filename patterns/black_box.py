@@ -75,7 +75,7 @@ class BlackBoxReader(_BlackBoxReader, BlockingService[None]):
 
 @exported_from("zmesh.patterns")
 class AsyncBlackBoxReader(_BlackBoxReader, AsyncHandle[None]):
-    """``BlackBoxReader`` for asyncio: it works for as long as its ``async with`` block lasts."""
+    """The asyncio version of ``BlackBoxReader``. It forwards messages until its ``async with`` block exits."""
 
 
 class BlackBoxMachine(PatternMachine[None]):

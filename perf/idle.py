@@ -48,7 +48,7 @@ class Result(NamedTuple):
 
     functions: str
     workers: int
-    # These are the wall time and the CPU time of all processes until the node, or its last worker, serves.
+    # These are the wall time and the total CPU time of startup. Startup ends when all workers are ready.
     start_s: float
     start_cpu_s: float
     # This is the CPU time of the main ``zmesh-node`` process and its helper processes, without the workers.
@@ -76,7 +76,7 @@ def _children(pid: int) -> list[int]:
 
 @contextlib.contextmanager
 def _serving(module: str, workers: int, *, mdns: bool) -> Iterator[list[int]]:
-    """Yields the process ids of the node and its workers, once all of them serve."""
+    """Start a node, wait until it and its workers are ready, and yield their process ids."""
     pids: list[int] = []
     is_settled = threading.Event()
 

@@ -29,7 +29,7 @@ from tests.support.routers import Internet, Router
 TRANSFER_BYTES = 5_000_000
 URGENT_FOR_S = 6.0
 PAUSE_S = 0.3  # between two urgent requests
-# This pause lets subscriptions propagate, and connections switch to TLS.
+# Wait this long before measuring, so that subscriptions can propagate and connections can switch to TLS.
 SETTLE_S = 2.0
 LONG_ROUND_TRIP_S = 0.1
 LONG_TRANSFER_BYTES = 60_000_000
@@ -38,7 +38,7 @@ LONG_TRANSFER_BYTES = 60_000_000
 class SlowCase(Struct, frozen=True):
     kind: str  # "upload", "download" or "publish"
     size: int  # bytes per message
-    # If set, the server is also behind a NAT router, so the traffic has to go through a relay.
+    # If true, both ends are behind NAT routers, so the traffic has to go through a relay.
     is_relayed: bool = False
     uses_tls: bool = True
 
@@ -58,7 +58,7 @@ GOALS = tuple(Goal(case, "max_s", "", at_most=1.0) for case in SLOW_CASES)
 
 @contextmanager
 def world(source: Path, case: SlowCase, round_trip_s: float = 0.0) -> Iterator[tuple[Router, Resident, Resident]]:
-    """Build the network, and yield the robot's router, the robot and its server."""
+    """Start a server node, and a "robot" node behind a NAT router. Yields ``(router, robot, server)``."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
         internet = Internet(stack, round_trip_s)

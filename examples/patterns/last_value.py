@@ -1,4 +1,4 @@
-"""A plain publisher and a cache, from which a late subscriber gets the present prices at once.
+"""A subscriber that joins late gets the latest prices from a last-value cache.
 
 python examples/patterns/last_value.py
 """

@@ -10,7 +10,7 @@ class ScriptedModel(BaseHTTPRequestHandler):
     token_interval_s = 0.05
 
     def reply(self, request: dict) -> str | tuple[str, dict]:
-        """Request a call of the first tool with the prompt's last word. On the next turn, repeat the tool's result."""
+        """Return a tool call if the user spoke last and tools are offered. Otherwise, echo the last message."""
         last = request["messages"][-1]
         if request.get("tools") and last["role"] == "user":
             tool = request["tools"][0]["function"]

@@ -45,7 +45,7 @@ class BlockingHandle(Handle[Item]):
 
 
 class StoppableHandle(BlockingHandle[Item]):
-    """A blocking pattern object with a long-running method, which ``stop`` ends."""
+    """A blocking pattern object that can be interrupted by calling ``stop``."""
 
     def stop(self) -> None:
         """Make a call such as ``run``, ``serve`` or ``receive`` return, once any current request is finished.
@@ -75,7 +75,10 @@ class BlockingService(PollableHandle[Item]):
     """A blocking service, such as a broker or a proxy, that handles messages while its ``run`` method is running."""
 
     def run(self, for_s: float | None = None) -> None:
-        """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed. With 0, do not wait."""
+        """Serve for ``for_s`` seconds, or until ``stop`` is called or Ctrl-C is pressed.
+
+        ``run(0)`` handles the messages that have already arrived, and returns.
+        """
         self._driver.run(for_s)
 
 

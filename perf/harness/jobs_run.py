@@ -1,4 +1,4 @@
-"""The driver of ``perf/jobs.py``: downloads the other systems, starts the processes, and checks the goals."""
+"""Runs the benchmarks of ``perf/jobs.py``, which compare zmesh with other job queues."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ DUE = 5000
 IDLE_S = 5.0
 TENFOLD = ("steps", "gather", "jobs")
 PACKAGES = {"dbos": ("dbos",), "celery": ("celery", "redis", "hiredis")}
-# These are Celery's default pool, and the pool with the least overhead per task.
+# "prefork" is Celery's default pool. "solo" has the least overhead per task.
 POOLS = ("prefork", "solo")
 GOALS = [
     Goal(RATE, "jobs_per_second", "dbos", at_least=5),
@@ -77,7 +77,7 @@ GOALS = [
 
 
 def measure_steps(voters: int, loop: str, scale: float) -> Measured:
-    """Measure the CPU time per step in the voters and in a separate worker, which also spawns the jobs."""
+    """Measure the CPU time per step, summed over the Raft voters and one worker."""
     count = max(2, int(STEPS * scale))
     with ExitStack() as stack:
         nodes = Nodes(stack, loop, voters, 1)
@@ -157,7 +157,8 @@ def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
         with ExitStack() as stack:
             nodes = Nodes(stack, loop, 1, 1)
             usages = []
-            for size in (2, count):  # the first warms up
+            # The first, small run is a warm-up.
+            for size in (2, count):
                 for words in orders(size):
                     order(nodes.all[-1], words)
                 usages.append((nodes.cpu_us(), sum(order(node, "usage")["peak_megabytes"] for node in nodes.all)))
@@ -176,7 +177,7 @@ def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
 
 
 def measure_delayed(loop: str, scale: float) -> Measured:
-    """Compare the cost of jobs that are due after a second, while few or many others are delayed for a day."""
+    """Measure how a large backlog of delayed jobs affects the CPU time of other jobs, and of idle nodes."""
     due = max(2, int(DUE * scale))
 
     def cost(delayed: int) -> tuple[float, float]:
@@ -246,12 +247,12 @@ def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[
 def _end_with_children(worker: Process) -> None:
     worker.signal(signal.SIGTERM)
     with suppress(SideFailed):
-        # Wait for the worker to exit. It sends no more reports, so ``ask`` blocks until then, and raises.
+        # Wait for the worker to exit. ``ask`` blocks until then, and raises ``SideFailed``.
         worker.ask()
 
 
 def fetch(rival: str) -> str:
-    """Download a system if necessary, and return its versions as one string."""
+    """Download a competing job queue if necessary, and return the versions of its packages as one string."""
     fetched(rival, f"{rival}/__init__.py", from_pypi(*PACKAGES[rival], with_dependencies=True))
     found = {each.name: each.version for each in importlib.metadata.distributions(path=[str(SERVERS / rival)])}
     versions = [f"{name} {found[name]}" for name in PACKAGES[rival]]
@@ -261,7 +262,7 @@ def fetch(rival: str) -> str:
 
 
 def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
-    """Measure ``rate`` and ``start`` for all systems, and start each round with a different system."""
+    """Measure the throughput and start latency of each job queue. The queues take turns at going first."""
     wanted = [case for case in (RATE, START) if results.wants(case)]
     rivals = [rival for rival in PACKAGES if wanted and rival in (options.rival or PACKAGES)]
     print("", *map(fetch, rivals), sep="\n")

@@ -54,17 +54,17 @@ class Holder(Struct, frozen=True):
     """The present holder of a lock, an election or a singleton."""
 
     kind: str
-    """What is held: "lock", "leader" for an election, or "work" for a singleton."""
+    """What is held: "lock" for a lock, "leader" for an election, or "work" for a singleton."""
     name: str
-    """The name of the lock, group or singleton."""
+    """The name of the lock, election or singleton."""
     value: bytes
-    """The value that a leader passed to ``lead``, or the name of a singleton's node. It is empty for a lock."""
+    """For a leader, the value passed to ``lead``. For a singleton, the name of its node. For a lock, empty."""
     fencing_token: int
     """A number that increases with each new holder."""
     waiting: int
     """How many candidates are waiting behind the holder."""
     node_id: str = ""
-    """The holder's node. It is "" for a leader, and for locks taken by earlier versions."""
+    """The id of the holder's node. It is empty for a leader, and for locks taken by older zmesh releases."""
 
 
 class Drainable(Protocol):
@@ -84,7 +84,7 @@ class Drainable(Protocol):
         """Accept new work again, after ``drain``."""
 
     def begin_shutdown(self, grace_s: float) -> None:
-        """Allow running work up to ``grace_s`` to finish before the node shuts down. ``drain`` is called next."""
+        """Announce that the node will shut down within ``grace_s`` seconds. ``drain`` is called next."""
 
     async def leave(self, timeout_s: float) -> None:
         """Hand all remaining work over to other nodes, because this node is shutting down."""
@@ -120,7 +120,7 @@ class Coordination(Locks):
         partitions: Partitions,
         may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
-        """Internal. ``may_be_busy`` asks the control plane whether a silent node may be merely busy."""
+        """Internal. ``may_be_busy(node_id)`` returns whether an unresponsive node could be busy rather than dead."""
         super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
@@ -146,7 +146,7 @@ class Coordination(Locks):
         return Election(self._store, f"~leader/{checked_lock_name(group)}/")
 
     async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
-        """The present holders of all locks, elections and singletons. Raises ``MinorityPartition``."""
+        """Return the current holders of all locks, elections and singletons. Raises ``MinorityPartition``."""
         check_timeout(timeout_s, is_optional=False)
         found = []
         for prefix in LOCKS:
@@ -166,7 +166,7 @@ class Coordination(Locks):
     # -- partitions ----------------------------------------------------------------------------------------------------
 
     def status(self) -> MeshStatus:
-        """Whether this node reaches the rest of the mesh, and whether strong keys and locks can be used here."""
+        """Return the mesh's status: whether this node reaches the other nodes, and can use strong keys and locks."""
         return self._partitions.status
 
     def watch(self) -> AsyncIterator[MeshStatus]:
@@ -284,8 +284,8 @@ class Coordination(Locks):
             await accounts.request("alice", b"pay 5")
 
         A key's agent starts on demand, and never runs on two nodes at once. The agents are spread evenly, and move when
-        nodes join or leave; requests wait meanwhile. Whenever an agent ends, also because it moves or its node has lost
-        its lease, its optional ``stop()`` method is called once, and may take ten seconds.
+        nodes join or leave; requests wait meanwhile. When an agent ends, its optional ``stop()`` method is called once,
+        and has ten seconds to finish. This also happens when the agent moves, or when its node loses its lease.
 
         Args:
             name: Identifies these agents in the whole mesh.
@@ -385,7 +385,7 @@ class Coordination(Locks):
     # -- maintenance ---------------------------------------------------------------------------------------------------
 
     async def rest(self) -> None:
-        """Internal. Hand all work over to other nodes. Returns when it has ended on this node."""
+        """Internal. Start draining this node, and wait until its singletons and keyed agents have stopped."""
         self._is_draining = True
         for work in self._drainables:
             work.drain()
@@ -437,7 +437,10 @@ class Coordination(Locks):
 async def start_router(
     coordination: Coordination, name: str, factory: Factory, idle_s: float, handler: Handler
 ) -> tuple[KeyRouter, Agent]:
-    """Host keyed agents whose requests go to ``handler``, on the returned agent. Raises as ``keyed`` does."""
+    """Host keyed agents like ``Coordination.keyed``, but pass their requests to ``handler``.
+
+    Returns the router, and the agent that receives the requests.
+    """
     if name in coordination._keyed:
         raise UsageError(
             f"this node already serves an actor named {name!r}, or is still handing it over: give another class "
@@ -447,7 +450,7 @@ async def start_router(
 
 
 async def stop_router(coordination: Coordination, router: KeyRouter) -> None:
-    """Hand the keys over to other nodes, and free the name."""
+    """Hand the router's keyed agents over to other nodes, then close and unregister the router."""
     await router.rest()
     await router.close()
     del coordination._keyed[router.name]
@@ -475,5 +478,5 @@ def begin_shutdown(coordination: Coordination, grace_s: float) -> None:
 
 
 async def end_shutdown(coordination: Coordination, timeout_s: float) -> None:
-    """Hand over the work that is still running, without leaving yet."""
+    """Hand unfinished work over to other nodes. This node stays in the mesh for now."""
     await asyncio.gather(*(work.leave(timeout_s) for work in coordination._drainables if work.unfinished))

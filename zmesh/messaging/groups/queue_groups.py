@@ -36,11 +36,11 @@ MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossC
 
 
 class Queues:
-    """Delivers what this node's agents publish to queue groups.
+    """Delivers the messages that this node's agents publish to queue groups.
 
-    There is no broker: the publisher chooses the member that has the fewest of this node's messages in flight, sends
-    the message over the link to that member, and tracks it until it is handled. If the member's node is lost, or its
-    agent was closed or full, another member gets the message. Only such a redelivery needs a task.
+    There is no broker. This node sends each message to the queue member that has the fewest of this node's messages in
+    flight. It then tracks the message until it is handled. If the member is unreachable, closed or full, another member
+    gets the message.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Queues:
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
         # A receiver reports a message's outcome only on request. These record numbers still need such a request.
         self._unasked: dict[Outbox, list[int]] = {}
-        # Each destination's last group and route are cached for one loop iteration, so that messages can be batched.
+        # This caches the last (group, route) of each destination for one loop iteration, to allow batching.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
@@ -139,8 +139,8 @@ class Queues:
             has_to_wait = not has_room(outbox, destination.agent_id)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
-            # The receiver must be asked to report whether it has handled the message. Schedule that request before
-            # appending the message, so that it is queued before the link flushes, and both travel in one frame.
+            # Schedule a status request, which asks the receiver whether it has handled the message. Doing this before
+            # the append lets the request and the message travel in one frame.
             self._ask_soon()
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
@@ -166,10 +166,9 @@ class Queues:
             return True
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether the message is large, or more than half of the ``MAX_UNHANDLED`` limit is in use.
+        """Whether it is too costly to buffer this message for a dead node, until that node returns.
 
-        In either case, members on dead nodes are skipped. A message for such a member waits until the node returns,
-        which could block publishers.
+        Buffering could block publishers if the message is large, or if many messages are already unhandled.
         """
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
@@ -240,13 +239,13 @@ class Queues:
                 self._end(message, failure_of(outbox, number, outcome, detail))
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
-        """Redeliver the messages that were in flight through a failed outbox to other members."""
+        """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
         self._unasked.pop(outbox, None)
         for message in self._sent.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
 
     def node_died(self, node_id: str) -> None:
-        """Redeliver a dead node's unconfirmed messages. If the node returns, they may be handled twice."""
+        """Redeliver the unconfirmed messages that were sent to a dead node. They may end up being handled twice."""
         for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
@@ -260,7 +259,7 @@ class Queues:
             self._end(message, error)
 
     async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
-        """Send a message to another member, since the last one was lost, closed or full."""
+        """Send a message to another queue member. If there is none, the message fails with ``error``."""
         try:
             is_sent = not self._has_left and await self._send(message)
         except Exception:
@@ -368,7 +367,7 @@ class QueuedMessage(Struct, eq=False):
 
 
 class QueuedDelivery:
-    """Tracks delivery for the receipt of a message that went both to ordinary subscribers and to queue groups."""
+    """Tracks the delivery of a message that was published to both ordinary subscribers and queue groups."""
 
     def __init__(self, topic: DeliveryProgress, queued: Sequence[QueuedMessage]) -> None:
         self.receipt_prefix = topic.receipt_prefix
@@ -397,12 +396,12 @@ class QueuedDelivery:
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
-        """Wait until one member of each queue group has handled the message. Other subscribers do not report that."""
+        """Wait until one member of each queue group has handled the message. Ordinary subscribers are not awaited."""
         for message in self._queued:
             await message.handled()
 
     def cause_of(self, number: int) -> str:
-        """The cause of a failure, as far as this node knows."""
+        """Return the reason why delivery failed, as far as this node knows."""
         for message in self._queued:
             if (error := message.error) is not None:
                 return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST

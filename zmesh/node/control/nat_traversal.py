@@ -39,7 +39,7 @@ from zmesh.transport.relay.thread import RelayThread, TunnelState
 
 # How long a peer may stay silent after a handshake before this node suspects that the peer cannot dial it.
 SILENT_S: Final = 0.5
-# This replaces ``SILENT_S`` if the peer saw a source address that this node does not have, which suggests a NAT.
+# This replaces ``SILENT_S`` if the handshake suggests that this node is behind a NAT.
 BEHIND_NAT_S: Final = 0.1
 # A request that asks a peer to dial back or to relay has two timeouts. ``QUESTION_S`` is for the answer, which may
 # include a handshake, and ``UNCONNECTED_S`` is for connecting.
@@ -62,7 +62,8 @@ class _Question(Struct):
     contact: Contact
     kind: RelayQuestion
     since: float
-    # The callback gets the answer or None, and whether the request was sent without a relay.
+    # This is called as ``done(answer, is_direct)``. ``answer`` is None if the peer did not reply. ``is_direct`` is true
+    # if the request used no relay.
     done: Callable[[Welcome | None, bool], None]
     # This identifies the request's connection. It is 0 until there is a route to the peer.
     dial: int = 0
@@ -101,7 +102,7 @@ class NatTraversal:
         thread: RelayThread,
         announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
-        """``announce`` is called with this node's relays, to advertise them to the mesh."""
+        """``announce`` is a callback that tells the mesh which relays this node uses."""
         self._membership = membership
         self._handshakes = handshakes
         self._thread = thread
@@ -119,16 +120,16 @@ class NatTraversal:
         self._watched: dict[str, tuple[float, int, Contact]] = {}
         # These peers did not contact this node by their deadline in ``_watched``, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
-        # Normally, a node tests whether peers can dial it before it uses a relay. A node behind a NAT skips the test in
-        # two cases. When it joins, it asks the peer that answered its handshake (``_preferred_relay``) to relay. After
-        # it has changed networks, it takes a relay immediately, until the time ``_moved_until``.
+        # A joining node that is behind a NAT asks this peer to be its relay. It is the peer that answered the
+        # handshake.
         self._preferred_relay = ""
+        # Until this time, the node counts as having just changed networks (see ``MOVED_S``).
         self._moved_until = 0.0
-        # Other members use these relays. A check that they can dial this node is already done or scheduled.
+        # For each of these relays, this node has already scheduled a check that the relay can dial it.
         self._known_relays: set[str] = set()
 
     def awaited(self) -> set[str]:
-        """Return the relays to which a first tunnel is being opened. This method is thread-safe."""
+        """Return the ids of the relays that this node is connecting to for the first time. This is thread-safe."""
         return self._selector.awaited(self._clock())
 
     def welcomed(self, welcome: Welcome) -> None:
@@ -150,12 +151,15 @@ class NatTraversal:
             self._take_relay_early(contact)
 
     def _take_relay_early(self, contact: Contact) -> None:
-        """Choose a relay without a reachability test, if this node has just joined or moved and is behind a NAT."""
+        """Choose a relay early if this node has just joined the mesh or changed networks.
+
+        The node is behind a NAT, so it skips the usual test of whether peers can dial it.
+        """
         is_joining = len(self._membership.view) == 1
         if not (is_joining or self._clock() < self._moved_until):
             return
         if not set(self._membership.record.hosts) <= set(usable_addresses()):
-            # The node advertises an address that is not local, so port forwarding may make a relay unnecessary.
+            # This node advertises an external address, which suggests port forwarding. It might not need a relay.
             return
         if is_joining:
             self._preferred_relay = contact.node_id
@@ -164,7 +168,7 @@ class NatTraversal:
             self._do(self._selector.follow(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Consider the relays that another member announces: use them too, or check that they reach this node."""
+        """For each relay that another member uses, decide whether this node should use or test that relay."""
         view = self._membership.view
         own = self._membership.record
         for via in record.via:
@@ -172,8 +176,8 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # The relay runs on this machine, and a node on another machine that uses it shows that its port is
-                # open. A client's own ports are often firewalled, so a client then uses the same relay.
+                # The relay runs on this machine. If a remote node uses the relay, then the relay's port must be open. A
+                # client node uses such a relay too, because a client's own ports are often firewalled.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
@@ -224,7 +228,7 @@ class NatTraversal:
         self._do(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
-        """Assume that a peer cannot dial this node, and choose a relay for it (see ``RelaySelector.presume``)."""
+        """Choose a relay on the assumption that ``contact`` cannot dial this node (see ``RelaySelector.presume``)."""
         self._do(self._selector.presume(self._clock(), contact, relays))
 
     def next_deadline(self) -> float | None:
@@ -257,7 +261,10 @@ class NatTraversal:
                 self._end(question, None)
 
     def reconcile(self, now: float) -> bool:
-        """Ask reachable but silent neighbours to dial back. Returns whether to call this again in a second."""
+        """Ask silent neighbours to dial this node, and update the choice of relays.
+
+        Returns True if this method should be called again in a second.
+        """
         machine = self._membership.machine
         own = self._membership.record
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
@@ -354,7 +361,7 @@ class NatTraversal:
                     self._announce(via)
                     if via:
                         self._membership.propose_through(via[-1].relay)
-                    # Peers that are not members get no membership updates, so send them the new contact directly.
+                    # Peers that are not members get no membership updates, so tell them about the relays directly.
                     for _, stranger in list(self._unheard.values()):
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():
@@ -369,8 +376,8 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # The peer runs an older zmesh release, which cannot say why it has not dialled back. If this node has
-            # joined a small mesh without a relay, report nothing: the peer may just be busy with other joins.
+            # The peer runs an older zmesh release, which cannot say why it has not dialled back. It may just be busy.
+            # So report no incident if this node has managed to join a small mesh without a relay.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

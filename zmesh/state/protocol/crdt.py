@@ -1,8 +1,8 @@
-"""Values that every node may write at any time, and that become equal everywhere: delta CRDTs in one causal store.
+"""Delta CRDTs: values that any node can write at any time, and that converge on all nodes.
 
 A ``Shard`` is a node's copy of some of the keys. It has
 
-* **items**: the results of writes. Each is stored under its **dot**, the replica that wrote it and a counter;
+* **items**: the results of writes. Each is stored under a unique **dot**, which is a (replica id, counter) pair;
 * one **context** for all keys: every dot that this copy has ever seen.
 
 A write removes the items that it replaces, and adds one item under a new dot. A dot that is in the context but has no
@@ -10,8 +10,8 @@ item was removed, so removals need no tombstones. To merge (*join*) another copy
 seen yet. It also drops the items that the other copy has seen but no longer has. The functions at the end of this file
 read the items of a key as a counter, a set or a register. docs/design/10-shared-state.md has the whole design.
 
-In this file, a *replica* is a writer of the CRDT, as in the papers. A node normally writes under one **replica id**:
-its name and the id of its file.
+In this file, a *replica* is a writer of the CRDT, as in the papers. A node normally writes under one **replica id**,
+which combines the node's name with the id of its database file.
 
 Almeida, Shoker, Baquero, "Delta state replicated data types", 2018. Gonçalves, Almeida, Baquero, Fonte, "Concise
 server-wide causality management for eventually consistent data stores", 2015.
@@ -37,7 +37,7 @@ SHARDS: Final = 64
 BUCKETS: Final = 64
 MAX_SUM: Final = (1 << 63) - 1  # One replica's part of a counter must fit in a signed MessagePack integer.
 MAX_KEY_CHARS: Final = 512
-# A value holds up to 1 MiB of user data, its writer's name, and the versions that the writer had seen.
+# This limit allows 1 MiB of user data, plus room for metadata such as the writer's name.
 MAX_VALUE_BYTES: Final = (1024 + 128) * 1024
 # A replica id consists of a node's name, "~", and 8 more characters.
 MAX_REPLICA_ID_CHARS: Final = 104
@@ -50,7 +50,7 @@ _Positive = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Sum = Annotated[int, Meta(ge=-MAX_SUM, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
 _ReplicaId = Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
-# A vector clock maps each replica to the counter of its last write that was seen.
+# A vector clock maps each replica id to the highest write counter seen from that replica.
 VectorClock = dict[_ReplicaId, _Positive]
 
 
@@ -86,9 +86,8 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     stamp: Count
     # The expiry time is in milliseconds since the epoch. With 0, the item never expires.
     expires_ms: Count
-    # The meaning depends on the kind. For a versioned value, this is 1 + the highest version that the value replaces.
-    # For a counter, the item sums up several writes of one replica, and this is the ``dot.counter`` of the first of
-    # those writes.
+    # For a versioned value, this is 1 + the highest version that the value replaces.
+    # A counter item is the sum of several writes. There, this is the ``dot.counter`` of the first write.
     version: Count
     # For a versioned value, this is the vector clock of the writes that its writer had seen.
     clock: tuple[Dot, ...]
@@ -106,8 +105,7 @@ class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
 
     key: Key
     added: tuple[CrdtItem, ...]
-    # These are the write ids (dots) of the removed items. Each removal has a write id of its own, which is listed here
-    # too.
+    # These are the write ids (dots) of the removed items, plus the ids of the removal operations themselves.
     removed: tuple[Dot, ...]
 
 
@@ -121,11 +119,15 @@ NO_ITEMS: Final[Items] = MappingProxyType({})
 # If the disk has lost writes, as after restoring a backup, the write counter skips this far ahead. Other nodes may
 # still have those writes, and would ignore new writes that reused their ids.
 LEAP: Final = 1 << 20
-SHORT_BYTES: Final = 24  # A longer item name is hashed in its row key.
+# In ``ItemRow.row_key``, a name that is longer than this is replaced by its hash.
+SHORT_BYTES: Final = 24
 
 
 class ItemRow(NamedTuple):
-    """A row on disk: a key's items with one kind and name, such as one set element. An empty row is deleted."""
+    """A row on disk, such as one set element.
+
+    A row holds all items that share the same key, kind and name. A row without items is deleted.
+    """
 
     key: str
     kind: ItemKind
@@ -142,7 +144,7 @@ class ItemRow(NamedTuple):
 
 
 def key_of_row(row_key: str) -> str:
-    """The key to which a row with this ``row_key`` belongs."""
+    """Extract the CRDT's key from an ``ItemRow.row_key``."""
     return row_key.rpartition("\0")[0]
 
 
@@ -166,15 +168,15 @@ class Committed(NamedTuple):
 
 
 class Shard:
-    """A replica's copy of one shard. ``last_counter`` is the highest dot counter that the replica has ever used.
+    """A replica's copy of one shard. ``last_counter`` is the highest write counter that the replica has ever used.
 
-    A change is made in memory first, and is visible on this node at once. ``begin_commit`` returns the data to write to
-    the disk; after ``committed`` it may be sent to other nodes. Sending it earlier would be unsafe: a crash would roll
-    back the write counter, and a different write would then get the same id. Outgoing messages are therefore made from
-    ``committed_items``, ``committed_context`` and ``hashes``.
+    A change is made in memory first, and is visible on this node at once. To store changes, call ``begin_commit``,
+    write the result to disk, and call ``committed``.
 
-    Until a commit begins, a write of this replica is amended in place: a million increments of a counter between two
-    commits produce one item.
+    Only committed changes may be sent to other nodes, because the id of an uncommitted write can be reused after a
+    crash. So build outgoing messages from ``committed_items``, ``committed_context`` and ``hashes``.
+
+    Local writes are coalesced between commits: a million increments of a counter produce one item.
     """
 
     def __init__(self, replica_id: str, last_counter: int = 0) -> None:
@@ -193,7 +195,7 @@ class Shard:
         self._sums_before: dict[str, int] = {}
         # Writes up to this counter may already be on disk, so they must no longer be changed in place.
         self._frozen_counter = last_counter
-        # This becomes true if other nodes know writes of this replica that its own disk has lost.
+        # This becomes true when a peer's data shows that the local disk has lost some of this replica's writes.
         self.was_rolled_back = False
         self._changes = ChangeLog()
         self._committing: ChangeLog | None = None
@@ -223,12 +225,12 @@ class Shard:
         return key_items.items if key_items is not None else NO_ITEMS
 
     def part(self, key: str, kind: ItemKind, name: bytes) -> Items:
-        """The present items of one set element or map field. This is fast however large the set or map is."""
+        """Return the items of one set element or map field, without scanning the whole set or map."""
         key_items = self._keys.get(key)
         return {item.dot: item for item in key_items.alike(kind, name)} if key_items is not None else NO_ITEMS
 
     def follow(self, key: str, kind: ItemKind) -> PartChanges:
-        """Start tracking which elements of a set, or fields of a map, change. Call ``unfollow`` to stop.
+        """Start tracking changes to a set's elements or a map's fields. Call ``unfollow`` to stop.
 
         The returned tracker initially reports that everything has changed.
         """
@@ -347,9 +349,10 @@ class Shard:
         return list(keys)
 
     def continue_as(self, last: Dot) -> None:
-        """Write under the replica id of ``last`` from now on, continuing after its counter.
+        """Switch to the replica id ``last.replica_id``, and number new writes from ``last.counter + 1``.
 
-        To keep write ids unique, no other node may still use that replica id, and this shard must have all its writes.
+        Write ids must stay unique. So all other nodes must have stopped using that replica id, and this shard must have
+        every write that was made under it.
         """
         self.replica_id = last.replica_id
         self.last_counter = last.counter
@@ -370,9 +373,10 @@ class Shard:
         return tuple(changes)
 
     def join_key(self, key: str, items: Iterable[CrdtItem], context: CausalContext) -> Delta:
-        """Merge another replica's items of one key, and return the changes.
+        """Merge another replica's items for one key, and return the changes.
 
-        A local item is removed if the other replica has seen it (it is in ``context``), but no longer has it.
+        ``context`` has the writes that the other replica has seen. A local item is removed if it is in ``context`` but
+        missing from ``items``.
         """
         present = {item.dot: item for item in items}
         gone = tuple(dot for dot in self.items(key) if dot not in present and context.covers(dot))
@@ -381,7 +385,7 @@ class Shard:
     def join_context(self, context: CausalContext) -> None:
         """Mark all writes in another replica's ``context`` as seen.
 
-        Merge that replica's items first: a write that is marked as seen, but has no item here, counts as deleted.
+        The caller must merge that replica's items first. Otherwise, the missing items would count as deleted.
         """
         if not self.context.includes(context):
             self._skip_forgotten(context.last_of(self.replica_id))
@@ -389,7 +393,10 @@ class Shard:
             self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
-        """Advance the write counter past ``counter``, if another node has seen writes that this replica has lost."""
+        """Avoid reusing the ids of writes that this replica's disk has lost.
+
+        ``counter`` belongs to one of this replica's writes, as reported by another node.
+        """
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
             self.was_rolled_back = True
@@ -477,9 +484,9 @@ class Shard:
             self._changes = log
 
     def after_commit(self, follow_up: Any) -> bool:
-        """Attach ``follow_up`` to the commit that writes the current changes. ``committed`` will return it.
+        """Arrange for ``committed`` to return ``follow_up`` once the current changes are on disk.
 
-        If all changes are on the disk already, this attaches nothing and returns True.
+        Returns True, and does nothing, if all changes are already on disk.
         """
         if self._sums or self._changes or self._committing is None:
             if self.is_clean:
@@ -559,14 +566,14 @@ FEW: Final = 8  # Up to this many items, a linear search is faster than an index
 
 
 class KeyItems:
-    """The items of one key by their dots, with an index by kind and name if there are many."""
+    """Stores the items of one key. If there are many items, they are also indexed by kind and name."""
 
     __slots__ = ("_index", "items")
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        # This index finds write ids (dots) by kind and name. Most names have only one dot, which is stored without the
-        # inner dict, because a dict per element would double the memory of a large set.
+        # This index finds write ids (dots) by kind and name. A single dot is stored directly, and several dots in a
+        # dict. Always using a dict would double the memory of a large set.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
@@ -626,9 +633,9 @@ class PartChanges:
 
 
 class KeyChanges:
-    """The changes of one key since the last commit: enough to send them, and to restore the key's earlier state.
+    """Records the changes to one key since the last commit, so that they can be replicated or undone.
 
-    A dot is added once and removed once, so the order of changes does not matter.
+    Each write id (dot) is added and removed at most once, so the order of changes does not matter.
     """
 
     __slots__ = ("added", "cells", "own_removals", "removed")
@@ -717,7 +724,8 @@ class CausalContext:
     __slots__ = ("cloud", "vector")
 
     def __init__(self, vector: Mapping[str, int] | None = None, cloud: Mapping[str, Iterable[Span]] | None = None):
-        self.vector: dict[str, int] = dict(vector or {})  # Each replica's writes up to this counter were all seen.
+        # This maps each replica id to a counter. All of that replica's writes up to the counter have been seen.
+        self.vector: dict[str, int] = dict(vector or {})
         # These are the counter ranges seen beyond ``vector``. They are sorted, and adjacent ranges are always merged.
         self.cloud: dict[str, list[Span]] = {}
         for replica_id, spans in (cloud or {}).items():
@@ -737,7 +745,7 @@ class CausalContext:
         return self.vector.get(dot.replica_id) == dot.counter and dot.replica_id not in self.cloud
 
     def last_of(self, replica_id: str) -> int:
-        """The counter of a replica's last write seen here, or 0."""
+        """Return the highest write counter seen from a replica, or 0 if there is none."""
         spans = self.cloud.get(replica_id)
         return spans[-1][1] if spans else self.vector.get(replica_id, 0)
 
@@ -782,7 +790,7 @@ class CausalContext:
         return copied
 
     def without(self, dots: Iterable[Dot]) -> CausalContext:
-        """A copy that lacks these dots."""
+        """Return a copy of this context without the given write ids."""
         holes: dict[str, list[int]] = {}
         for dot in dots:
             holes.setdefault(dot.replica_id, []).append(dot.counter)
@@ -882,7 +890,7 @@ def shard_of(key: str) -> int:
 
 
 def bucket_of(key: str) -> int:
-    """The bucket within its shard that a key is in."""
+    """Return the index of the key's hash bucket within its shard."""
     return _hash_key(key)[1] % BUCKETS
 
 
@@ -892,7 +900,7 @@ def _hash_item(key: str, dot: Dot) -> int:
 
 
 def total_of(buckets: Iterable[int]) -> int:
-    """The hash of a shard whose buckets have these hashes."""
+    """Combine the hashes of a shard's buckets into one hash."""
     return sum(buckets) & SUM_BITS
 
 
@@ -946,6 +954,7 @@ class BucketHashes:
 
 # -- reading the items of a key as a value: equal items are equal values -----------------------------------------------
 #
+# KIND            WRITTEN WITH                                READ WITH
 # counter         `Shard.count`                               `total`
 # flag            `put` enables, `discard` disables           `is_enabled`: enabling wins
 # register        `put` with a stamp                          `latest`
@@ -995,21 +1004,21 @@ def elements(items: Items, now_ms: int) -> list[bytes]:
 
 
 def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
-    """The fields of a map, sorted; each with its latest write."""
+    """Return the latest write to each field of a map, sorted by field name."""
     found = [item for item in items.values() if item.kind == ItemKind.MAP and item.is_alive(now_ms)]
     return {item.name: item for item in sorted(found, key=lambda item: (item.name, item.stamp, item.dot))}
 
 
-# Versioned values: concurrent writes are kept side by side, as siblings, until a writer that has seen them writes
-# again.
+# A versioned value keeps concurrent writes side by side, as *siblings*. A later write replaces the siblings that its
+# writer has seen.
 #
-# An item stores its own write id (dot) separately from the vector clock of what its writer had seen (dotted version
-# vectors; Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2012). If the dot were part of the clock, then of two
-# concurrent writes on one replica, the second would seem to have seen the first, and would replace it. Write counters
-# never restart, so a clock from before a key's deletion cannot cover a value that is written afterwards.
+# Each item has a write id (dot), and a separate vector clock of what its writer had seen. Keeping them separate lets
+# two writes on the same replica be concurrent (dotted version vectors; Preguiça, Baquero, Almeida, Fonte, Gonçalves,
+# 2012). Write counters never restart, even when a key is deleted, so an old clock never covers a new write.
 #
-# A reader's clock covers a write and all earlier writes of the same replica. A write must therefore never reach a node
-# ahead of its earlier siblings, or they could be overwritten unread. ``with_siblings`` sends them together.
+# A clock that covers a write also covers all earlier writes of the same replica. If a write reached a node before its
+# earlier siblings, a user could overwrite those siblings without having read them. To prevent that, ``with_siblings``
+# sends all siblings together.
 
 
 def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
@@ -1031,7 +1040,7 @@ def covers(clock: Mapping[str, int], dot: Dot) -> bool:
 
 
 def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
-    """The vector clock of a reader that has seen all these items."""
+    """Return a vector clock that covers the items in ``found``, and everything that their writers had seen."""
     clock: dict[str, int] = {}
     for item in found:
         for dot in (*item.clock, item.dot):
@@ -1049,23 +1058,23 @@ def put_versioned(
     own: Sequence[Dot] = (),
     expires_ms: int = 0,
 ) -> CrdtItem:
-    """Write a value that replaces the concurrent values (siblings) covered by the clock ``seen``, or all if it is None.
+    """Write a versioned value, replacing the values that the writer has seen.
 
-    It also replaces the siblings in ``own``, which are earlier values of the same writer.
+    ``seen`` is the writer's vector clock. If it is None, all values are replaced. ``own`` lists the writer's own
+    earlier writes, which are always replaced.
 
-    Unlike ``Shard.put``, this never reuses the id of an uncommitted write. A user may have read that write already, and
-    could then pass its clock as ``seen`` to overwrite the new value without having read it.
+    Unlike ``Shard.put``, this always uses a new write id. With a reused id, a reader of the old value would appear to
+    have seen the new value, and could overwrite it.
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The new version number must be higher than that of the value which the writer has read. A concurrent write may
-    # have replaced that value since, but the replacement has an even higher version. So if ``seen`` is given, take the
-    # maximum over all present values, including those in ``kept``.
+    # The new version must exceed the version that the writer has read. That value may have been replaced by one in
+    # ``kept``, which has a higher version. So the maximum includes ``kept`` if the writer has read anything.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
-    # A clock entry covers all earlier writes of its replica, which may include a value in ``kept``. Lower such an
-    # entry, or readers would treat that value as overwritten.
+    # The values in ``kept`` must survive, but readers ignore any value that the new clock covers. So lower the clock
+    # where it covers one of those values by accident.
     for dot in kept:
         if covers(clock, dot) and not _is_seen(dot, present):
             clock[dot.replica_id] = dot.counter - 1
@@ -1077,7 +1086,7 @@ def put_versioned(
 
 
 def with_siblings(shard: Shard, delta: Delta) -> Delta:
-    """Extend a delta, so that a key with a new versioned value includes all its committed siblings."""
+    """Return a copy of ``delta`` in which each new versioned value is accompanied by its committed siblings."""
     found = []
     for change in delta:
         if any(item.kind == ItemKind.VERSIONED for item in change.added):
@@ -1102,11 +1111,10 @@ def milliseconds_of(stamp: int) -> int:
 
 
 class HybridClock:
-    """A node's hybrid logical clock: its stamps follow causality even if wall clocks are wrong.
+    """A hybrid logical clock, whose timestamps respect causality even if wall clocks are wrong.
 
-    A stamp consists of the milliseconds since the epoch and, below them, a 16-bit counter; an overflow of the counter
-    carries into the milliseconds. Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical physical clocks", 2014. The wall
-    clock's time is an argument.
+    The high bits of a timestamp are the milliseconds since the epoch. The low 16 bits are a counter, which overflows
+    into the milliseconds. See Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical physical clocks", 2014.
     """
 
     __slots__ = ("_max_skew_ms", "last")
@@ -1116,12 +1124,12 @@ class HybridClock:
         self._max_skew_ms = max_skew_ms
 
     def tick(self, wall_ms: int) -> int:
-        """Return a timestamp for a new write, which is higher than all that this clock has issued or observed."""
+        """Return a new timestamp that is higher than any that this clock has issued or observed."""
         self.last = max(self.last + 1, wall_ms << COUNTER_BITS)
         return self.last
 
     def observe(self, stamp: int, wall_ms: int) -> bool:
-        """Process another node's stamp. Returns False, and ignores it, if it is too far ahead to be right."""
+        """Catch up with another node's timestamp. Returns False, and does nothing, if it is too far in the future."""
         if milliseconds_of(stamp) - wall_ms > self._max_skew_ms:
             return False
         self.last = max(self.last, stamp)

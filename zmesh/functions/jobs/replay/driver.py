@@ -1,4 +1,4 @@
-"""``Driver``: delivers outcomes to a job or step in a replayable order, and detects code that departs from it."""
+"""Delivers the outcomes of a job's operations in a repeatable order, and detects when a replay diverges."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
-# During a replay, the code may take this much longer than in the recorded run to reach its next operation.
+# A replayed job gets this much extra time to reach its next operation, compared with the original run.
 PATIENCE_S: Final = 3.0
-# A waiting driver checks at this interval whether all of the job's tasks are idle.
+# While a replay waits for the job's code, it checks at this interval whether all of the job's tasks are idle.
 IDLE_CHECK_S: Final = 0.05
-# A replay gives the job's code as much time to reach an event as the recorded run took, but at most this long.
+# A replay waits for each event about as long as the original run took to reach it. This caps that wait.
 MAX_GAP_S: Final = 300.0
-# Recorded times are imprecise, so a timer that is due this long after an event may still have caused the event.
+# To reproduce a recorded event, a replay also fires timers that are due up to this long after the event. The margin is
+# needed because recorded times are imprecise.
 TIMER_SLACK_US: Final = 100_000
 # A replay fires at most this many timers between two events, so that a polling loop cannot keep it busy forever.
 MAX_TIMERS: Final = 1000
@@ -64,7 +65,7 @@ class Driver:
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
-        # This ordered set has everything that the job or step is awaiting: its operations, and unrecorded waits.
+        # This ordered set has everything that the job or step is awaiting, including waits that are not recorded.
         self.open: dict[object, None] = {}
         self.running = 0  # This counts the operations that are executing.
         self.finished: deque[JobOperation] = deque()
@@ -84,8 +85,8 @@ class Driver:
         # This heap has the operations whose recorded outcomes may be delivered out of order (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        # These operations are waiting for a name in the history. Each may be new, or may repeat a recorded call that
-        # came from another task or had other arguments. The driver has yet to decide which.
+        # These operations have no exact match in the history. Each may still turn out to repeat a recorded call that
+        # came from another task or had other arguments.
         self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
@@ -94,7 +95,7 @@ class Driver:
         self._activity = asyncio.Event()
         # This is true once the job's code has had enough loop iterations to react to the last outcome.
         self._is_settled = False
-        # The code should reproduce the current event by this loop time. It is None until the driver has to wait.
+        # This is the deadline for the job's code to reproduce the next recorded event, on the event loop's clock.
         self._deadline: float | None = None
         # This is the position of the first recorded event that the job's code has failed to reproduce.
         self._departure = NEVER
@@ -232,14 +233,14 @@ class Driver:
         return True
 
     async def _settle(self) -> None:
-        """Let the code react to the delivered outcomes. asyncio has no idle event, so this counts loop iterations."""
+        """Yield to the event loop several times, so that the job's code can react to the delivered outcomes."""
         if not self._is_settled:
             self._is_settled = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """Let the job's code react, if another open operation, timer or thread could race with an outcome."""
+        """Let the job's code catch up, but only if it is waiting for several things whose order could matter."""
         if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
@@ -264,9 +265,9 @@ class Driver:
         operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
-        # Outcomes are normally stored before the job's code sees them. Storing can be deferred for a sleep, a spawn or
-        # a child job's result, if no other operation ran concurrently: repeating it after a crash gives the same
-        # outcome.
+        # Outcomes are normally stored before the job's code sees them. ``can_wait`` says whether they may be stored
+        # afterwards instead. That is safe for an operation that ran alone and would give the same outcome after a
+        # crash, such as a sleep.
         can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation = self.finished[0]
@@ -299,7 +300,7 @@ class Driver:
                 return
             self._attempt.release_isolation()
         if self._attempt.restart is not None and operations and not self._would_repeat_step(operations):
-            # The restart cancels all tasks of the attempt, including the current one, so run it in a worker's task.
+            # Restarting cancels all of the attempt's tasks, including this one. So use a task that the worker owns.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
         await self._slot.acquire()
         await self._clock.make_room()
@@ -310,7 +311,7 @@ class Driver:
         await self._settle_if_concurrent()
 
     def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
-        """Whether a restart now would repeat a running step. Steps with recorded nested operations do not count."""
+        """Whether a step is running that has recorded no progress, and would start over if the job restarted now."""
         others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
         steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
         return not all(self._journal.entries_of(step.scope_id) for step in steps)
@@ -383,9 +384,9 @@ class Driver:
         return event.action is Action.DELIVER or entry.key not in self._matched
 
     async def _reach(self, event: ReplayEvent) -> bool:
-        """Wait for the job's code to begin or abandon an operation, as ``event`` records.
+        """Wait for the job's code to reproduce ``event`` by starting or abandoning an operation.
 
-        Returns False if the replay cannot move past the event yet, so that the caller must check the state again.
+        Returns True if the replay can move on to the next event, or False if the caller must try again.
         """
         time_us = event.position[1]
         if self._has_reached(event):
@@ -451,9 +452,8 @@ class Driver:
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
-        # Each new timer counts as progress, so a polling task could keep the driver waiting forever. To prevent that,
-        # limit the total wait for one history event to about twice the timeout. After that, give up on the recorded
-        # order of timers, and fire them by their due times.
+        # Each new timer counts as progress, so a task that polls could stall the replay forever. After about twice the
+        # timeout, stop enforcing the recorded order of timers, and fire them by their due times instead.
         if timeout_s is not None and self._clock.is_exact:
             now = self._lifecycle.loop.time()
             self._deadline = self._deadline or now + timeout_s
@@ -475,7 +475,10 @@ class Driver:
         return self._activity.is_set()
 
     async def _wait_for_activity(self) -> None:
-        """Wait for ``_activity``. If operations await a match in the history, also return once all tasks are idle."""
+        """Wait until the job's code makes progress.
+
+        If ``_unnamed`` is not empty, the wait also ends when all of the job's tasks become idle.
+        """
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
         while not self._activity.is_set():
@@ -486,9 +489,10 @@ class Driver:
                 self._activity.set()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
-        """If ``entry`` is a finished sleep, use it as the outcome of a waiting sleep that has no history entry.
+        """Match the recorded sleep ``entry`` with a waiting sleep of any duration. Returns True on a match.
 
-        A sleep is identified by its duration, so it looks new after a deploy changes that. Returns True on a match.
+        Sleeps are normally matched by duration. This fallback lets a replay continue after a deploy has changed a
+        sleep's duration.
         """
         if (
             entry.step.kind != OperationKind.SLEEP
@@ -522,9 +526,9 @@ class Driver:
         self._recorder.turn = max(self._recorder.turn, history.end[0])
 
     async def _depart(self) -> None:
-        """Handle code that no longer matches its history: run its new operations if that is safe, or block the job."""
+        """Handle a job that has diverged from its history. Run new operations if that is safe, or block the job."""
         self.end_replay()
-        # The history says that the code gave up on these operations, but now it still awaits them. Treat them as new.
+        # The original run abandoned these operations, but this run is still awaiting them. Treat them as new.
         for operation in self._matched.values():
             if operation.entry is not None:
                 self.consume(operation.entry)
@@ -577,7 +581,7 @@ class Driver:
         return False
 
     def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Find the pending timers and threads that ``group`` records. Returns None until all of them can fire."""
+        """Return the timers and thread completions that ``group`` lists, or None if any is not ready to fire."""
         found: dict[Wakeup, None] = {}
         for source, delay_us in group.together:
             pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
@@ -587,17 +591,17 @@ class Driver:
             if not differences:
                 return None
             nearest = min(differences, key=differences.__getitem__)
-            # If the delay differs from the recorded one, this may be the outer of two nested timeouts. While tasks are
-            # still busy, wait for them to set the inner one, so that the wrong timeout does not fire.
+            # A timer with the wrong delay may be the outer of two nested timeouts. A busy task may be about to start
+            # the inner timeout, so do not choose a timer yet.
             if differences[nearest] > TIMER_SLACK_US and source.function != SLEEP and not self._tasks.is_idle:
                 return None
             found[nearest] = None
         return list(found)
 
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Pick the next timer or thread to fire, and decrement its count in ``group``.
+        """Pick the next timer or thread completion to replay, and decrement its count in ``group``.
 
-        This handles a group that records only how often each source fired, and not in which order.
+        This is used when the history recorded only the number of wakeups, and not their order.
         """
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
@@ -615,7 +619,7 @@ class Driver:
     # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
     async def _name_remaining(self) -> None:
-        """After the replay, match the operations in ``_unnamed`` with leftover history entries, or run them as new."""
+        """After the replay, try to pair unmatched operations with unused history entries. Run the rest as new."""
         self._is_settled = False
         await self._settle()
         has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
@@ -626,9 +630,9 @@ class Driver:
         await self._settle()
 
     def _name_recorded(self, entry: Entry | None) -> bool:
-        """Find a waiting operation that repeats ``entry`` (any history entry if None). Returns True on a match.
+        """Match a waiting operation with the history entry ``entry``, and resume the operation.
 
-        The operation gets the recorded name, and is resumed.
+        If ``entry`` is None, any unused history entry can match. Returns whether a match was found.
         """
         for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
             if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
@@ -653,15 +657,16 @@ class Driver:
     def _matching_origin(
         self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
     ) -> CallOrigin | None:
-        """Choose which of the waiting calls in ``origins`` repeats the call ``recorded``, or return None.
+        """Return the waiting call in ``origins`` that best matches the call ``recorded``, or None.
 
-        A call with the same arguments is preferred to a call from the same task, because tasks that share a queue may
-        take different items in each attempt. The fallback is ``changed``: the waiting calls whose arguments match no
-        call that is left in the history.
+        The first choice is a call with the same arguments, even from another task. Tasks that share a queue may take
+        different items in each attempt.
+
+        The second choice is a call in ``changed``, which lists the calls whose arguments match no unused history entry.
         """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]
-        # Wait if the task that made the recorded call is still busy, because it may yet repeat that call.
+        # The task that made the recorded call may still repeat it. Choose no match while that task is busy.
         if owner is not None and not owner.is_idle and not own:
             return None
         same_arguments = [origin for origin in origins if origin.arguments == recorded.arguments]
@@ -671,7 +676,7 @@ class Driver:
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     async def _await_cancel(self) -> None:
-        """Deliver a pending cancellation after the replay. A step's driver waits for the job's driver to deliver it."""
+        """Deliver a pending cancellation after the replay. Inside a step, only wait until the job has received it."""
         if self._recorder.id:
             self._resume_steps()
             self._attempt.busy_replays -= 1
@@ -690,7 +695,7 @@ class Driver:
         await self._cancel()
 
     async def _cancel(self) -> None:
-        """Raise ``CancelledError`` in the job, after its interrupted steps have replayed their nested operations."""
+        """Raise ``CancelledError`` in the job. Interrupted steps are replayed first, so that they can clean up."""
         is_resuming = self._resume_steps()
         while is_resuming:
             await asyncio.sleep(0.001)
@@ -700,14 +705,17 @@ class Driver:
         await self._settle()
 
     def _resume_steps(self) -> bool:
-        """Resume the interrupted steps that recorded nested operations, to let them clean up. Returns True if any."""
+        """Resume each interrupted step that has its own history, so that it can clean up.
+
+        Returns whether any step was resumed.
+        """
         resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
         self._release(resumed)
         return bool(resumed)
 
 
 def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
-    """The message that explains how the code has diverged from its history."""
+    """Return an error message that explains how the job's code has diverged from its history."""
     namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)

@@ -19,13 +19,13 @@ from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.status import JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KIB, Put
 
-# Logs are small, because the Raft store replicates every write, and keeps up to ten logs for each job.
+# These limits are low because logs live in the replicated Raft store, which keeps up to ten logs per job.
 MAX_LOG_RECORDS: Final = 100
 MAX_LOG_BYTES: Final = 16 * KIB
 MAX_MESSAGE_BYTES: Final = 4 * KIB
 # The names of loggers and levels are truncated to this size.
 MAX_NAME_BYTES: Final = 200
-# The log is written after at least this delay, so a short attempt stores it only once, with its outcome.
+# Wait at least this long before storing new log records. A short attempt then writes its log only once, at the end.
 FLUSH_DELAY_S: Final = 1.0
 # Each write contains the whole log. A long log is therefore written less often, to stay within this rate.
 FLUSH_BYTES_PER_S: Final = 4 * KIB
@@ -37,8 +37,8 @@ CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", 
 def _install_hook() -> None:
     """Patch ``logging`` to capture each record after the application's handlers have processed it.
 
-    A handler on the root logger would disable ``basicConfig`` and ``lastResort``, and ``dictConfig`` would remove it. A
-    record factory would see records before filters have dropped or redacted them.
+    The standard hooks are unsuitable. Adding a root handler would disable ``basicConfig`` and ``lastResort``, and
+    ``dictConfig`` would remove the handler. A record factory would see records before filters have redacted them.
     """
     call_handlers = logging.Logger.callHandlers
 
@@ -55,22 +55,28 @@ def _install_hook() -> None:
 
 
 def _concerns_job(record: logging.LogRecord) -> bool:
-    """Filter out records of the node's background tasks, which inherit the context of the job that started them."""
+    """Whether a log record belongs in the job's log.
+
+    Most records from zmesh and asyncio are excluded. They can come from background tasks that merely inherited the
+    job's context.
+    """
     if record.name == "zmesh.jobs":
         return record.levelno >= logging.WARNING
     return record.name.partition(".")[0] not in ("zmesh", "asyncio")
 
 
 class AttemptLog:
-    """The tail of what an attempt logs. Any thread may call ``add``; the other methods belong to the event loop.
+    """Keeps the most recent log records of one attempt to run a job.
 
-    Writes during the attempt are best effort, and bypass the journal, so that a log never delays a step.
+    While the attempt runs, the log is stored separately from the job's steps, on a best-effort basis. Logging therefore
+    never delays a step. Only ``add`` is thread-safe.
     """
 
     __slots__ = ("_added", "_attempt", "_is_flush_scheduled", "_records", "_stored", "_written_bytes")
 
     def __init__(self, attempt: AttemptContext) -> None:
-        # A cancelled job's status is final and does not list the cleanup attempt, so that attempt stores no log.
+        # A cancelled job may run once more to clean up. The job's status does not list that run, so store no log for
+        # it.
         is_cleanup = attempt.claim.record.state is JobState.CANCELLED
         self._attempt = None if is_cleanup else attempt  # Setting this to None closes the log.
         self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
@@ -105,7 +111,7 @@ class AttemptLog:
             attempt.lifecycle.loop.call_soon_threadsafe(self._flush_soon)
 
     def close(self) -> tuple[Put, ...]:
-        """Stop collecting. Returns the write of the log, if there is one, for the transaction that ends the claim."""
+        """Stop collecting records. Returns the writes that store the log, which the caller must commit."""
         attempt = self._attempt
         self._attempt = None
         return (self._put(attempt),) if attempt is not None and self._records else ()
@@ -114,8 +120,8 @@ class AttemptLog:
         attempt = self._attempt
         if attempt is None or self.is_flushed:
             return
-        # Before the first write, add the log's maximum size to the job's status. A caller that cancels the job takes
-        # the job's size from the status, and would otherwise miss the log.
+        # Before the first write, add the log's maximum size to the job's recorded size. If the job is cancelled, the
+        # retention limit uses that recorded size, which would otherwise leave out the log.
         if not self._written_bytes:
             attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
             attempt.journal.flush_soon()

@@ -13,13 +13,13 @@ from zmesh.messaging.rpc.slots import Slots
 class JobSlot:
     """Counts the runnable parts of a job, and releases the job's concurrency slot when the count reaches zero.
 
-    The parts are the job's code, its operations and its threads. Each calls ``hold`` when it can run, and ``release``
-    when it waits or ends. When one part wakes another, the ``hold`` must come before the ``release``, or the count
-    would briefly be zero and the slot would be lost. An attempt starts with a slot.
+    A job starts out with a slot. Its parts are its code, its operations and its threads. Each part calls ``hold`` when
+    it can run, and ``release`` when it waits or ends. When part A wakes part B, call ``hold`` for B before ``release``
+    for A. Otherwise, the count would briefly be zero, and the job would lose its slot.
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
-        """``on_idle`` is called whenever the slot is given back, until ``close``."""
+        """``on_idle`` is called each time the job releases its slot. ``close`` removes this callback."""
         self.has_slot = True
         # While draining, the job's body starts no new operation, and a suspended job is not resumed.
         self.is_draining = False
@@ -93,7 +93,7 @@ class JobSlot:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Release the caller's hold during a wait, and reacquire the slot afterwards."""
+        """Let the job give up its concurrency slot while the block runs, and reacquire the slot afterwards."""
         self.release()
         try:
             yield

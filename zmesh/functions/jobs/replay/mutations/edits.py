@@ -1,7 +1,8 @@
-"""The stored form of a change to one object in a step's arguments (docs/spec/15-jobs.md).
+"""Encodes the changes that a job's step makes to its arguments (docs/spec/15-jobs.md).
 
-An *edit* has only the parts that are new, and refers to existing objects by their paths in the arguments. So a replay
-reuses those objects instead of copying them, and a list that each step appends to is not stored again by each step.
+An *edit* describes the change to one object. It stores only new data, and refers to existing objects by their paths in
+the arguments. A replay can therefore reuse those objects. Edits also stay small: appending to a list does not store the
+whole list again.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
-# This maps the path of each object in the arguments to the object and its contents before the edit.
+# This describes the objects in a step's arguments. Each path maps to (object, contents before the edit).
 Known = Mapping[ObjectPath, tuple[Any, Contents]]
 
 
@@ -50,7 +51,7 @@ def _snapshots() -> Snapshots:
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
-    """Find a loaded class with fields by name. If its module lacks it, search the classes of the step's arguments."""
+    """Find a class by name. Look in ``module`` first, and then among the types of the objects in ``known``."""
     found: Any = sys.modules.get(module)
     for name in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(name)
@@ -69,7 +70,7 @@ class EditWriter:
         self._known = known
         self._read = read
         self._paths = {id(value): path for path, (value, _) in known.items()}
-        # New objects are numbered, keyed by ``id()``, so that an object that occurs twice is stored once.
+        # This maps the ``id()`` of each new object to a serial number. Repeated occurrences store only the number.
         self._numbers: dict[int, int] = {}
 
     def edit(self, before: Any, value: Any) -> list[Any]:
@@ -147,7 +148,7 @@ class EditReader:
 
     def __init__(self, known: Known) -> None:
         self._known = known
-        # This maps the number that ``EditWriter`` gave each new object to the rebuilt object, for later edits to use.
+        # These are the objects that have been rebuilt so far. Later edits refer to them by number.
         self._new: dict[int, Any] = {}
 
     def edited(self, before: Contents, edit: list[Any]) -> Any:
@@ -185,7 +186,7 @@ class EditReader:
         return form
 
     def _build(self, name: str, number: int, details: list[Any]) -> None:
-        """Create an object, and register it under ``number`` before filling it, since its parts may refer to it."""
+        """Rebuild an object as ``_new[number]``. Containers are registered before they are filled, to allow cycles."""
         if name == "value":
             self._new[number] = _snapshots().read(details[0])
             return
