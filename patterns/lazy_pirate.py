@@ -43,7 +43,7 @@ ONE_AT_A_TIME: Final = "this client supports one request at a time: wait for the
 def client_socket(
     endpoint: str | Sequence[str], codec: FrameCodec, max_frame_bytes: int, options: Options | None
 ) -> SocketConfig:
-    """Return the configuration of a client's DEALER socket, which tells servers that it accepts error replies."""
+    """Return the configuration of a client's DEALER socket. The socket tells servers that it accepts error replies."""
     return SocketConfig(
         zmq.DEALER,
         endpoint,
@@ -116,9 +116,10 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
     """``LazyPirateClient`` for asyncio. Use it in an ``async with`` block. Concurrent calls run one at a time."""
 
     async def request(self, *frames: Any) -> Body:
-        """Send an idempotent request, and return the reply's frames or, with a codec, its value.
+        """Send an idempotent request, and return the reply's frames. With a codec, return the decoded value instead.
 
-        Raises ``RequestTimeout`` or ``HandlerFailed``. The timeout starts when earlier calls have finished.
+        The timeout starts once this client's earlier requests have finished. Raises ``RequestTimeout`` or
+        ``HandlerFailed``.
         """
         request = self._codec.encode(frames)
         async with self._driver.lock:
@@ -149,13 +150,13 @@ class MultiplexedRequest:
 def delayed_requests(
     requests: Mapping[bytes, MultiplexedRequest], progress: Progress, answered_sent_at: float
 ) -> list[bytes]:
-    """Return the numbers of the requests whose timeouts should be postponed, because a large message is in transit.
+    """Return the ids of the requests that a large message is delaying. Their timeouts should be postponed.
 
-    ``requests`` must be in sending order. Outgoing bytes delay the request that they belong to, and all later requests.
+    ``requests`` must be in sending order. A request that is still uploading is delayed, and so are all later requests.
 
-    Incoming bytes may be a reply. They delay only the requests sent since ``answered_sent_at``, which is the send time
-    of the newest answered request. The server seems to have skipped any older request, so other traffic must not keep
-    that request from timing out.
+    A download in progress may be the reply to any recent request, so it delays all requests sent since
+    ``answered_sent_at``. That is when the newest answered request was sent. Older requests are left to time out,
+    because the server seems to have skipped them.
     """
     delayed = []
     unassigned_bytes = progress.sent_bytes
@@ -200,7 +201,7 @@ STATES: Final = StateTable(
 
 
 def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
-    """Return the effect that completes a call: the reply, or the error that the reply reports."""
+    """Return ``ReportError`` if the reply contains an error, and ``DeliverItem`` otherwise."""
     error = error_in(reply)
     return DeliverItem(reply, ticket) if error is None else ReportError(error, ticket)
 
@@ -291,7 +292,10 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         return "the server may or may not have processed the request"
 
     def expect_next_part(self, now: float) -> bool:
-        """After a partial reply, disable retries and restart the timeout. Returns False if no request is pending."""
+        """Restart the timeout and disable retries, because part of the reply has arrived.
+
+        Returns False if no request is pending.
+        """
         if self.state is LazyPirateState.IDLE:
             return False
         self._tries_left = 0

@@ -61,10 +61,10 @@ def measure_requests(channel: Channel, job: Job, request: Callable[[bytes], obje
 def send_flow(
     channel: Channel, job: Job, send: Callable[[bytes], object], rest: Callable[[], object] | None = None
 ) -> None:
-    """Send warm-up messages until one has arrived, and then the measured messages.
+    """Send warm-up messages until the receiver has one. Then send the messages to measure.
 
-    If given, ``rest`` lets the sender process its socket's events. It is called after each warm-up message, and
-    continuously after the last measured message.
+    ``rest`` is an optional callback that processes the sending socket's events. It is called after each warm-up
+    message, and in an endless loop after the last measured message.
     """
     while not channel.told_within(0.01):
         send(bytes(job.size - 1))
@@ -211,7 +211,8 @@ def push(channel: Channel, job: Job) -> None:
 ANYWHERE = "tcp://127.0.0.1:*"
 NOBODY = "tcp://127.0.0.1:1"
 SERVICE = "echo"
-# This option removes the high-water mark, to match the baselines. A run sends only a limited number of messages.
+# This option removes the high-water mark, to match the baselines. That is safe, because a run's message count is
+# limited.
 UNBOUNDED = {int(zmq.SNDHWM): 0}
 
 
@@ -284,7 +285,7 @@ def snail_publisher(channel: Channel, job: Job) -> None:
 
 
 def snail(channel: Channel, job: Job) -> None:
-    """Subscribe with the lag limit effectively off, because a subscriber may fall behind a publisher at full speed."""
+    """Measure a ``SnailSubscriber``. Its lag limit is huge, so that it keeps running when it falls behind."""
     with patterns.SnailSubscriber(job.address, max_delay_s=1e6, waiting=10**9) as subscriber:
         measure_flow(channel, job, lambda: (subscriber.next(STALL_S) or [b""])[-1])
 
@@ -346,8 +347,8 @@ REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
 PAIR = ("bare.echo", "bare.request")
 BROKERED = ("bare.queue", "bare.work", "bare.request")
 PUBLISHED = ("bare.publish", "bare.subscribe")
-# Each case lists the processes to start for the pattern, and then for the baseline, by their keys in ``ROLES``. The
-# last process in each list takes the measurement.
+# This maps each case to (processes for zmesh, processes for the baseline). Each process is named by its key in
+# ``ROLES``. The last process in each list takes the measurement.
 CASES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
     "lazy-pirate/1": (("bare.echo", "zmesh.lazy_pirate"), PAIR),
     "freelance/1": (("zmesh.freelance_server", "zmesh.freelance"), PAIR),
@@ -373,7 +374,7 @@ GOALS = [
 
 
 def measure(jobs: Sequence[Job]) -> Measured:
-    """Measure one run. Each process connects to the address that was announced most recently."""
+    """Start one process per job, and measure one run. Each process connects to the last server started before it."""
     peer: Values = {"address": ""}
     with ExitStack() as stack:
         sides = []

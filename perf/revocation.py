@@ -2,9 +2,9 @@
 
 Run: ``python perf/revocation.py --rounds 5``.
 
-Each machine is a real node with its own home directory, and all run in one process, on loopback. They are revoked and
-reinstated in turn. The result is the time from ``network.revoke``, or from the equivalent of ``zmesh revoke``, until
-each other node lists the machine as gone, at which point it closes its connections to that machine.
+Each machine is a real node with its own home directory. All nodes run in one process, on loopback. Each round revokes
+one machine, and then reinstates it. The result is the time that each other node takes to list the machine as gone and
+disconnect. Both ``network.revoke`` and the equivalent of ``zmesh revoke`` are measured.
 
 ``--simulated N`` uses N nodes in the simulator instead, with delays of 0.2 to 2 ms and 1% packet loss.
 """

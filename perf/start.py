@@ -55,7 +55,7 @@ GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect
 
 
 class Place(NamedTuple):
-    """A checkout of zmesh, and the working directory for its processes, which also contains their ``ZMESH_HOME``."""
+    """A checkout of zmesh, and the working directory to run it in. ``ZMESH_HOME`` is inside that directory."""
 
     checkout: Path
     directory: Path

@@ -7,9 +7,10 @@ machines.
 - ``policy/64``: the same with an access policy of 1,000 rules, compared with no policy.
 - ``--fan-out N``: one process calls ``agent.broadcast`` for N subscriber processes. Broadcasts never use TLS.
 
-zmesh over a Unix socket is compared with unencrypted pyzmq, and zmesh over TLS or CURVE with pyzmq over CURVE. The
-clock runs from the first send to the last handled message, or from the first received message for
-``messages_per_second_receiver``.
+zmesh over a Unix socket is compared with unencrypted pyzmq. zmesh over TLS or CURVE is compared with pyzmq over CURVE.
+
+The clock runs from the first send to the last handled message. For ``messages_per_second_receiver``, the clock starts
+at the first received message instead.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Load:
     warmup: int
 
 
-# A run lasts this long with ``--scale 1``, which keeps the whole script under 30 s.
+# This is the duration of one run at ``--scale 1``. It is short so that the whole script takes less than 30 s.
 DURATION_S = 0.3
 ONE_WAY = (
     Load("one-way/64", 64, 1_000_000, 2_000),
@@ -67,7 +68,8 @@ POLICY = Load("policy/64", 64, 1_000_000, 2_000)
 RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
 BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
-FAN_OUT_TRANSPORTS = (UNIX, CURVE)  # between machines, published frames always go over PUB/SUB
+# TLS is not listed, because broadcasts between machines always use PUB/SUB with CURVE.
+FAN_OUT_TRANSPORTS = (UNIX, CURVE)
 METRICS = ("messages_per_second", "megabytes_per_second")
 ONE_WAY_TABLE = Table("Throughput from one sender to one receiver", METRICS)
 POLICY_TABLE = Table(f"With an access policy of {RULES:,} rules", METRICS, baseline="no policy")

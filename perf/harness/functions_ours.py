@@ -1,4 +1,4 @@
-"""The zmesh processes of ``perf/functions.py``, through the public API and with its defaults."""
+"""The zmesh processes that ``perf/functions.py`` measures. They use the public API with default settings."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 @side
 async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Call the function by name, without options, and report the rates."""
+    """Call ``shorten`` by name with the default options, and report the calls per second."""
     await network.registry.wait_for_capability("shorten", timeout_s=START_S)
     remote = network.remote(shorten)
     await calls_per_second([remote], 1, 0)
@@ -49,9 +49,11 @@ async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 # -- the overhead over untyped requests --------------------------------------------------------------------------------
 
-ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving process
+# These are the ids of the agents in the serving process.
+ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)
 AGENTS = 4  # agents that serve the same function name
-BURSTS = 5  # bursts per kind of call and run
+# Each run measures this many bursts of each kind of call.
+BURSTS = 5
 ONE, MANY, LARGE = "cost/1", "cost/500", "cost/1MiB"
 BY_ID, BY_NAME_TO_FOUR, WITH_ARRAY = "async def by id", "async def by name to 4 agents", "an array by id"
 BY_NAME, WITH_CLASS, PLAINLY = "async def by name to 1 agent", "a dataclass each way, by name", "plain def by name"
@@ -249,7 +251,8 @@ async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
         await network.registry.wait_for_agent(1 + number, timeout_s=START_S)
 
     def wait(number: int) -> int:
-        raise NotImplementedError  # only its signature is used, by ``remote``
+        # ``network.remote`` needs only this function's signature.
+        raise NotImplementedError
 
     began = time.monotonic()
     results = [result async for result in network.remote(wait).map(range(job.count))]

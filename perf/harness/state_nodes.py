@@ -39,7 +39,7 @@ Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def node(main: Side) -> Role:
-    """Wrap ``main`` as the entry point of a child process, which starts a node and passes it to ``main``."""
+    """Turn ``main`` into the entry point of a child process. The process starts a node, and passes it to ``main``."""
 
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
@@ -71,7 +71,10 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def voting() -> RaftReplica:
-    """Wait until this process's replica sees three voters and a leader, and has nearly caught up."""
+    """Return this process's Raft replica once it is ready.
+
+    A ready replica sees three voters and a leader, and has committed nearly all of its log.
+    """
     await until(own_replica)
     member = own_replica()
     assert member is not None  # A replica is never removed here.
@@ -169,7 +172,8 @@ def _cpu_ticks(pid: int) -> int:
 
 # -- reading and writing the Raft store --------------------------------------------------------------------------------
 
-KEY = "log"  # All systems write a single key.
+# All reads and writes use this one key.
+KEY = "log"
 
 Operation = Callable[[], Awaitable[object]]
 
@@ -200,7 +204,7 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Tell the parent process whether this node runs the clients, wait for its signal, and return that answer."""
+    """Return whether this node runs the clients. First tell the parent process, and wait for its start signal."""
     is_asking = await hosts_clients(network, job)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
@@ -292,8 +296,10 @@ async def write_continuously(network: zmesh.AgentNetwork, channel: Channel, job:
 SHARED_KEY, KEYS, LATER = "shared", "key/", "later/"
 # The pause between changes lets watchers see each change separately.
 BETWEEN_S = 0.005
-DIFFERING = 10  # keys that the suspended node misses
-BATCH = 1000  # writes between two waits for the disk
+# The outage benchmark writes this many keys while one node is suspended.
+DIFFERING = 10
+# The benchmarks wait for a flush to disk after this many writes.
+BATCH = 1000
 PUTS = 10  # writes per transaction when filling the Raft store
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -398,7 +404,7 @@ def _bytes(network: zmesh.AgentNetwork) -> int:
 
 @node
 async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run the node that gets suspended. Report when it has the initial keys, and when it has the keys it missed."""
+    """Run the node that gets suspended. Report once the initial keys have arrived, and again after catching up."""
     await _until_there(network, KEYS, job.count)
     channel.tell(has=1)
     await _until_there(network, LATER, DIFFERING)

@@ -75,19 +75,21 @@ class State(SharedState):
         self._peers = local.peers
 
     def document(self, key: str) -> Document:
-        """A text or rich document that several agents can edit at the same time. It needs ``pycrdt``."""
+        """Return the document at ``key``. Several agents can edit a document at the same time. Requires ``pycrdt``."""
         return Document(self._store, self._local.checked_unsealed(key))
 
     def may_read(self, key: str) -> bool:
-        """Whether the mesh's policy lets this node read a key. Some nodes may only write it."""
+        """Whether the mesh's policy lets this node read ``key``. Write access does not imply read access."""
         return self._store.access_check.may_read(check_state_key(key))
 
     def set_policy(self, prefix: str, policy: Policy) -> None:
-        """Set how concurrent writes to keys with a prefix are resolved: by a ``Resolution``, or by a merge function.
+        """Set how to resolve concurrent writes to the keys that start with ``prefix``.
 
-        The function gets the concurrent states, the latest last, and returns bytes. Its result must be the same on all
-        nodes. Set the policy on each node that reads or writes these keys: without it, a write replaces all concurrent
-        values. Raises ``UsageError``.
+        ``policy`` is a ``Resolution`` or a merge function. A merge function receives the concurrent states, oldest
+        first, and returns bytes. It must return the same result on all nodes.
+
+        Call this on each node that reads or writes these keys. On a node without the policy, a write replaces all
+        concurrent values. Raises ``UsageError`` for invalid arguments.
         """
         self._versioned.set_policy(checked_prefix(prefix), policy)
 
@@ -115,19 +117,21 @@ class State(SharedState):
         return await self._strong.budget.measure(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make all replicas of the Raft store write a snapshot and truncate their logs now. Raises ``NetworkError``.
+        """Make all replicas of the Raft store write a snapshot and truncate their logs now.
 
-        Raises ``UsageError`` if there is no Raft store yet.
+        Raises ``UsageError`` if there is no Raft store yet, and ``NetworkError`` if a replica does not finish in time.
         """
         check_timeout(timeout_s, is_optional=False)
         await self._peers.wait_until_complete()
         return await self._strong.snapshot(timeout_s)
 
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make another voter the leader of the Raft store: ``to``, or else the most up-to-date voter.
+        """Transfer the leadership of the Raft store to the voter named ``to``.
 
-        A leader whose node leaves the mesh does this automatically. Raises ``UsageError`` if ``to`` has no vote, and
-        ``NetworkError`` if it has not taken over.
+        By default, the most up-to-date other voter is chosen. Leadership also moves automatically when the leader
+        leaves the mesh.
+
+        Raises ``UsageError`` if ``to`` is not a voter, and ``NetworkError`` if the transfer does not complete in time.
         """
         check_timeout(timeout_s, is_optional=False)
         await self._peers.wait_until_complete()
@@ -136,9 +140,11 @@ class State(SharedState):
     async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Give a node a vote in the Raft store (True), keep it from voting (False), or let the mesh decide (None).
 
-        The choice is stored, and lasts until you change it. The number of voters stays odd, so another
-        node may gain or lose a vote. Raises ``UsageError`` if the node cannot vote or the store needs it, and
-        ``NetworkError`` if the votes have not moved within ``timeout_s``.
+        The setting lasts until you change it. The number of voters stays odd, so another node may gain or lose a vote.
+
+        Raises:
+            UsageError: The node cannot be a voter, or the store cannot do without its vote.
+            NetworkError: The voters did not change within ``timeout_s``.
         """
         check_timeout(timeout_s, is_optional=False)
         if type(node_id) is not str or type(vote) not in (bool, type(None)):
@@ -193,7 +199,7 @@ class LocalState:
         return LocalCrdt(self.weak, self.checked_unsealed(key), kind)
 
     def checked_unsealed(self, key: str) -> str:
-        """Check the key of a value that cannot be encrypted. Raises ``Refused`` if the policy requires encryption."""
+        """Validate ``key`` and return it. Raises ``Refused`` if the policy requires its value to be encrypted."""
         self.weak.access_check.check_sealed(check_state_key(key), None)
         return key
 
@@ -408,8 +414,8 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine's disk will vanish, so it never stores a Raft replica, even if a Raft leader that runs an
-        # older release asks it to.
+        # An ephemeral machine must not hold a Raft replica, because its disk is temporary. A leader that runs an older
+        # release might still assign it a replica, so give it no storage.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
@@ -450,7 +456,7 @@ class StateHost:
             self._announce_causes(self.past.add(decode_causes(payload)))
 
     def _greet(self, node_id: str) -> None:
-        """Send a new peer this node's causal history, ahead of the first message to it."""
+        """Send this node's causal history to a new peer, before sending the peer any other message."""
         if self.past.vectors:
             self._send_causes(node_id, encode_causes_in_frames(self.past.vectors))
 
@@ -464,7 +470,7 @@ class StateHost:
         return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
-        """Whether this node runs a Raft replica, and the name of the Raft leader, or "" if that is not known."""
+        """Return ``(this node runs a Raft replica, leader name)``. The name is "" if the leader is unknown."""
         replica = self.strong.replica if isinstance(self.strong, StrongService) else None
         if replica is None:
             return False, ""
@@ -481,7 +487,7 @@ class StateHost:
     # -- start and stop ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the stores. They continue with the state on this node's disk."""
+        """Start the weak store and the Raft store. Both resume from any state saved on this node's disk."""
         self.weak.start()
         self.strong.start()
         self._runtime.timers.add(self.strong.handle_timeout)

@@ -99,19 +99,19 @@ from zmesh.state.strong.store import StrongStore
 
 # While a caller waits for a job, the node checks at this interval whether there is a worker.
 WORKER_CHECK_INTERVAL_S: Final = 2.0
-# A worker that has just announced its function counts as starting for this long, even if it has not registered in the
-# store. It may have to create the store first.
+# A new worker has this long to register in the Raft store before it counts as missing. Registering can be slow, because
+# the worker may have to create the store first.
 REGISTRATION_S: Final = 10.0
-# ``JobStore.answer`` waits this long for the worker to validate the answer to a job's question.
+# ``JobStore.answer`` sends input to a job, and then waits this long for the job's worker to validate the input.
 VALIDATION_TIMEOUT_S: Final = 2.0
-# If reading a job's traceback takes longer than this, the job's error is raised without it.
+# This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
 TRACEBACK_TIMEOUT_S: Final = 2.0
-# An unavailable store delays a worker's shutdown by at most this time.
+# A worker that is shutting down waits at most this long to record its departure in the store.
 DEPARTURE_TIMEOUT_S: Final = 1.0
 # Before reading a job that was just spawned, wait this long for it to finish. Short jobs then need only one read.
 SHORT_JOB_S: Final = 0.05
-# An early answer is sent before the job asks its question. Such answers do not count toward the queue's size limit, so
-# their number per job and their size are limited separately.
+# A caller can send input to a job before the job asks for it. These constants limit the number of such early answers
+# per job, and the size of each. The queue's size limit does not cover early answers.
 MAX_EARLY_ANSWERS: Final = 100
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 NEEDS_LATER_WORKER: Final = (
@@ -159,26 +159,27 @@ class GuardFailed(Exception):
 
 
 class _StatusWaiter:
-    """The state of one caller that waits for a job through the shared watch."""
+    """The state of one caller that is waiting for a job's status to change."""
 
     __slots__ = ("must_read", "status", "wakeup")
 
     def __init__(self) -> None:
         self.wakeup = asyncio.Event()
-        # The caller must read the job from the store, because the watch may have missed a change.
+        # If this is True, ``status`` may be stale, and the caller must read the job from the store.
         self.must_read = True
-        # This is the job's latest status that the watch has delivered.
+        # This is the job's status from the store's latest change notification.
         self.status: KeyValue | None = None
 
 
 class JobStore(ABC):
-    """The jobs of one function in the Raft store, as this node reads and writes them.
+    """Reads and writes the jobs of one function in the Raft store.
 
-    Nothing about a job is cached: each method is a read or a conditional transaction, so any number of nodes can use
-    the same job at once. All callers on this node that wait for jobs of this function share one watch, because the
-    store limits the number of watches per node.
+    Any number of nodes can use the same job at once, because jobs are never cached and each change is a conditional
+    transaction.
 
-    Methods raise ``MinorityPartition`` and ``Refused``, as the Raft store does.
+    The store limits the number of watches per node. So all callers that wait for this function's jobs share one watch.
+
+    Methods can raise the Raft store's errors ``MinorityPartition`` and ``Refused``.
     """
 
     def __init__(
@@ -206,9 +207,10 @@ class JobStore(ABC):
         self._processes = processes
         self._tasks = runtime.tasks
         self.catalog = catalog
-        # These four attributes describe the workers as of the last read. ``_lacks_workers`` stays False while a worker
-        # is about to register. ``stall_reason`` is set only if all workers are stalled. ``worker_format`` is the latest
-        # storage format that any worker supports.
+        # The next four attributes cache what the store last reported about the workers:
+        # - ``_lacks_workers`` is True if no worker is running or starting.
+        # - ``stall_reason`` is set only if all workers are stalled.
+        # - ``worker_format`` is the newest storage format that any worker supports.
         self._workers: frozenset[str] = frozenset()
         self._lacks_workers = False
         self.stall_reason = ""
@@ -224,7 +226,7 @@ class JobStore(ABC):
         self._watch_error: NetworkError | None = None
 
     def record_revision(self, revision: int) -> None:
-        """Remember the revision of a status change, so that ``JobIndex`` queries can wait until they reflect it."""
+        """Record that a job's status changed at ``revision``. Later ``JobIndex`` queries will include that change."""
         self.latest_revision = max(self.latest_revision, revision)
 
     # -- spawning ------------------------------------------------------------------------------------------------------
@@ -238,9 +240,9 @@ class JobStore(ABC):
         parent: Parent | None = None,
         options: JobOptions = NO_OPTIONS,
     ) -> tuple[str, bool]:
-        """Store a job, unless there is one with this id. Returns the id, and whether the job is new.
+        """Store a job, unless its id is already taken. Returns ``(job_id, is_new)``.
 
-        Raises ``GuardFailed``.
+        Raises ``GuardFailed`` if the ``parent`` job has changed since its worker claimed it.
         """
         with self.runtime.tracing.work(f"spawn {self.function}"):
             record = self._new_record(arguments, owner, tags, options)
@@ -319,14 +321,16 @@ class JobStore(ABC):
         parent: Parent | None,
         guards: Sequence[Compare] = (),
     ) -> bool:
-        """Queue a job. Returns False if the job's status key has changed since ``revision``.
+        """Queue a job. Returns False if the job's status has changed since ``revision``.
 
-        Raises ``BacklogFull``, or ``GuardFailed`` if one of ``guards`` fails. They must be ``unchanged`` conditions.
+        ``guards`` are extra conditions for the transaction, each created with ``unchanged()``. Raises ``GuardFailed``
+        if a guard fails, and ``BacklogFull`` if there is no room for the job.
         """
         keys = self.keys
         status_key = keys.status + job_id
         writes = [*keys.count_writes("in", record), *other_writes]
-        # Require that the parent is still claimed. Otherwise, a cancelled parent could leave an orphaned child.
+        # Queue a child job only while the parent job is still running on the same worker. Otherwise, a cancelled parent
+        # could leave an orphaned child.
         if parent is not None:
             record = parent.adopted(record)
             guards = (*guards, parent.fence)
@@ -339,10 +343,11 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # Each node may fill a share of the queue's free space before it must read the queue's size again (see
-                # ``JobBacklog``). ``has_room`` is the condition that this share is not used up. Build it before the
-                # quota check: a share that is renewed during that ``await`` could admit jobs that the check has not
-                # counted.
+                # ``has_room`` is a transaction condition. It fails once this node has used up its share of the queue's
+                # free space (see ``JobBacklog``).
+                #
+                # Build the condition before awaiting the quota check. Another task could renew the share meanwhile, and
+                # the new share could let the owner exceed its quota.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
@@ -351,9 +356,9 @@ class JobStore(ABC):
                 if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                # In a node's first spawn, ``has_room`` always fails, because the node has not read the queue's size
-                # yet. So the ``otherwise`` branch runs. Use it to add the function to the store's list of functions,
-                # which saves a write in later spawns.
+                # On this node's first spawn, add the function to the store's list of functions. The write goes in the
+                # ``otherwise`` branch, because the first transaction always fails: ``has_room`` is false until the node
+                # has read the queue's size.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
                 # If ``has_room.operand`` is 0, that condition is certain to fail, so there is no need to send the
@@ -382,11 +387,11 @@ class JobStore(ABC):
         """Raise ``BacklogFull`` if an owner has reached its quota, unless a job with ``new_id`` already exists."""
 
     async def count_free_bytes(self) -> int:
-        """Read how many bytes are free in the job queue. Later ``JobIndex`` queries see all jobs counted here."""
+        """Read the job queue's size from the store, and return the number of free bytes."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
-        # A counter changes together with a job's status. Note its revision, so that ``JobIndex`` waits for that job.
+        # Record each counter's revision, so that later ``JobIndex`` queries include every job that was counted here.
         for counter in counters:
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
@@ -442,7 +447,7 @@ class JobStore(ABC):
 
     @property
     def blocked_reason(self) -> str:
-        """Why no job can run, as of the last read; "" if there is a worker, or one is starting."""
+        """A message that explains that the function has no worker, or "" if a worker is running or starting."""
         if not self._lacks_workers:
             return ""
         return (
@@ -452,7 +457,7 @@ class JobStore(ABC):
         )
 
     def obstacle_of(self, record: JobRecord) -> str:
-        """Return why a job cannot continue, as of the last read, or "" if it can."""
+        """Return the reason why a job cannot continue, or "" if it can. This uses the cached list of workers."""
         if record.has_ended:
             return ""
         if record.is_blocked:
@@ -474,7 +479,7 @@ class JobStore(ABC):
         return JobStatus(**fields)
 
     def state_of(self, record: JobRecord) -> JobState:
-        """Return a job's public state. Without any worker, a job that is stored as running counts as queued."""
+        """Return the state to show to users. If all workers are gone, a running job is shown as queued."""
         if record.is_blocked and record.state is JobState.QUEUED:
             return JobState.BLOCKED
         return JobState.QUEUED if self._lacks_workers and record.state is JobState.RUNNING else record.state
@@ -485,11 +490,13 @@ class JobStore(ABC):
         if state is None:
             return None
         last = None
-        with suppress(UnknownJob):  # The read also updates ``blocked_reason``.
+        # ``read`` also refreshes ``blocked_reason``, which is used below.
+        with suppress(UnknownJob):
             last = self.status_of(*await self.read(state.last_job_id))
         now_ms = self.runtime.wall_ms()
         next_ms = 0
-        with suppress(UsageError):  # This machine may not know the time zone.
+        # The schedule's time zone might be unknown on this machine.
+        with suppress(UsageError):
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
             if self.blocked_reason and cron.next_after(state.spans[-1][1]) < now_ms - RETENTION_MS:
@@ -528,7 +535,8 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        # Workers before storage format 5 do not update the list of recent steps, so it may be stale after they ran.
+        # Prefer the short list of recent steps. Workers older than storage format 5 do not update that list, so read
+        # all steps if such a worker ran the job.
         if record.worker_format >= FORMAT_5:
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
@@ -554,14 +562,20 @@ class JobStore(ABC):
         return replace(attempt, outcome="moved" if departed == record.worker.encode() else "lost")
 
     async def interrupted_attempt_writes(self, record: JobRecord) -> tuple[Put, ...]:
-        """Return the writes that record the job's previous, interrupted attempt. The next claim includes them."""
+        """Return the writes that record the job's interrupted attempt, if there is one.
+
+        The next worker applies these writes when it claims the job.
+        """
         if not has_unstored_attempt(record):
             return ()
         attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))
         return (put_attempt(self.keys.data(record), attempt),)
 
     async def note_departure(self, worker: str) -> None:
-        """Record a worker's graceful exit, so that the attempts of its suspended jobs count as moved, not lost."""
+        """Record that a worker is shutting down gracefully.
+
+        The worker's suspended jobs then show their last attempt as "moved" instead of "lost".
+        """
         write = Put(self.keys.departure(worker), worker.encode())
         await self.strong.transact(Txn((), (write,)), DEPARTURE_TIMEOUT_S)
 
@@ -581,7 +595,10 @@ class JobStore(ABC):
         return [] if record.state is JobState.DONE else list(await self.child_links(record))
 
     async def child_links(self, record: JobRecord) -> dict[tuple[str, str], int]:
-        """Map each child job's (function, id) to the revision that linked it to this parent, the oldest first."""
+        """Return a job's children, oldest first, as ``{(function, job id): revision}``.
+
+        Each value is the store revision at which the child was attached to the job.
+        """
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
         links.sort(key=lambda link: link.create_revision)
@@ -590,10 +607,12 @@ class JobStore(ABC):
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
-        """Yield a job now, and whenever it or ``blocked_reason`` may have changed. Survives outages of the store.
+        """Yield a job's current state, and then yield it again after each change.
 
-        A slow reader gets the latest state. ``seen`` is a snapshot that the caller has already read. If it is still
-        current, it replaces the first read from the store.
+        A change of ``blocked_reason`` also counts. A slow consumer skips to the latest state. The iteration continues
+        after an outage of the store.
+
+        If you have already read the job, pass that snapshot as ``seen``. This can save a read.
         """
         with self._waiting_for(self.keys.status + job_id) as waiter:
             revision = 0
@@ -619,9 +638,10 @@ class JobStore(ABC):
                     yield latest
 
     async def wait_if_just_spawned(self, job_id: str) -> None:
-        """If this node has just spawned the job, wait up to ``SHORT_JOB_S`` for it to end before the caller reads it.
+        """Wait up to ``SHORT_JOB_S`` for a job to end, if this node has just spawned the job.
 
-        An immediate read would only find the job queued, and would delay the worker's claim at the Raft leader.
+        Call this before reading the job. An immediate read would only show that the job is queued. It would also keep
+        the Raft leader busy while a worker is trying to claim the job.
         """
         last_id, revision = self._last_spawn
         if job_id != last_id or not self._is_watching or self._watch_revision > revision:
@@ -684,7 +704,7 @@ class JobStore(ABC):
             await asyncio.gather(watch, return_exceptions=True)
 
     async def _check_workers(self) -> None:
-        """Let the waiters and the operator know whether there is a worker."""
+        """Refresh the list of workers. Report an incident while callers are waiting and there is no worker."""
         with suppress(NetworkError):  # The store reports its own outage.
             await self.count_workers()
         incidents = self.runtime.incidents
@@ -711,7 +731,8 @@ class JobStore(ABC):
             self._watch_revision = status.mod_revision
             for waiter in self._waiters.get(status.key, ()):
                 waiter.status = status
-                # The last read found no worker, but this change may come from a new one. Read the workers again.
+                # If no worker is known, a new worker may have made this change. Make the waiter read from the store,
+                # which refreshes the list of workers.
                 if not self._workers:
                     waiter.must_read = True
                 waiter.wakeup.set()
@@ -725,7 +746,7 @@ class JobStore(ABC):
     # -- changing ------------------------------------------------------------------------------------------------------
 
     async def answer(self, job_id: str, data: bytes, question_id: str | None) -> None:
-        """Store the answer to a job's question, and wait briefly for the worker to validate the answer."""
+        """Answer a job that is waiting for input. Then wait briefly for the job's worker to validate the answer."""
         record, status = await self.read(job_id)
         open_question_id = record.question_id
         has_workers = bool(self._workers)
@@ -762,7 +783,7 @@ class JobStore(ABC):
                         )
 
     async def answer_early(self, job_id: str, data: bytes, question_id: str) -> None:
-        """Store the answer to a question that the job may not have asked yet."""
+        """Answer a job's request for input, even if the job has not made that request yet."""
         while True:
             record, status = await self.read(job_id)
             if record.has_ended or record.question_id == question_id:
@@ -794,7 +815,10 @@ class JobStore(ABC):
                 )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """Whether the worker has rejected the answer: its key is deleted, but the job still asks the same question."""
+        """Whether the job's worker has rejected the answer that was stored at ``answer_key``.
+
+        After a rejection, that key is gone, and the job is still waiting for the same input.
+        """
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
         record, _ = self._decode(job_id, item_at(done, 0))
@@ -805,7 +829,7 @@ class JobStore(ABC):
     ) -> bool:
         """Cancel a job, and return whether it was cancelled.
 
-        This changes the job's key in the queue, so the running worker's next conditional write fails.
+        If a worker is running the job, the store rejects that worker's further writes for the job.
         """
         open_key = self.keys.open + job_id
         while True:
@@ -899,7 +923,7 @@ def _has_ended(status: KeyValue) -> bool:
 
 
 def _is_interrupted(record: JobRecord) -> bool:
-    """Whether a job's function has started but neither returned nor raised, and so may have to clean up."""
+    """Whether the job's function has started and has not finished. Such a job may need to clean up if cancelled."""
     return bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
 
 

@@ -1,9 +1,11 @@
-"""Jobs for clients. Every frontend starts, reads, answers, cancels and retries them through this module.
+"""Lets gateway clients start, read, answer, cancel and retry jobs. All of the gateway's protocols use this module.
 
-The right to ``ask`` (call) a function also covers the function's jobs. A token can only use the jobs that it has
-started, and other jobs appear not to exist. An *operator*, who has the right to ``administer``, sees the status of all
-jobs, and can use any job of a function that it may call. Only an operator can raise a job's priority, or exceed its
-function's time limit.
+A client needs the ``ask`` right for a function to use the function's jobs. It sees only the jobs that were started with
+its own token.
+
+An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs. With the ``ask``
+right, it can also use other clients' jobs. Only an operator can raise a job's priority, or exceed a function's time
+limit.
 
 ``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 OPERATE: Final = ("administer", "the mesh")
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
-# This matches valid job ids. An id that a client supplies can become too long once the owner's prefix is added.
+# This matches valid job ids. It is used to check that an id is still short enough after adding the owner's prefix.
 _VALID_ID: Final = re.compile("[^/]{1,200}")
 
 
@@ -81,7 +83,7 @@ class ClientJobs:
     ) -> ClientJob:
         """Start a job, at most once per ``job_id``.
 
-        The id is prefixed with the owner, so that tokens cannot collide.
+        The owner's name is prepended to ``job_id``, so different owners can choose the same id.
         """
         self.rights.check(ASK, function)
         await self._check_options(function, options)
@@ -110,7 +112,7 @@ class ClientJobs:
         return ClientJob(self, job, status)
 
     async def _check_options(self, function: str, options: SpawnOptions) -> None:
-        """Raise ``Refused`` if a caller other than an operator asks for a higher priority or a longer time limit."""
+        """Require the ``administer`` right to exceed the normal priority or the function's time limit."""
         priority = options.get("priority")
         if priority is not None and priority > MessagePriority.NORMAL:
             self._check_override(f"the priority {priority.name.lower()} is above normal")
@@ -134,7 +136,7 @@ class ClientJobs:
             self.rights.check(ASK, function)
         own_id = self._own_id(job_id)
         ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
-        # An id that zmesh has generated has no owner prefix, so look it up unchanged first. That takes only one read.
+        # Generated ids have no owner prefix. To save a read, try such an id without the prefix first.
         if function is None and _GENERATED_ID.fullmatch(job_id):
             ids.reverse()
         visible: list[ClientJob] = []
@@ -162,8 +164,8 @@ class ClientJobs:
         except NotJoined:
             raise
         except UsageError:
-            # This error can mean that several jobs have the id, which could reveal other owners' jobs. Raise it only
-            # for an operator or for an id with the caller's own prefix. Otherwise, report the job as not found.
+            # This error can mean that several jobs share the id, so it could reveal other owners' jobs. Report the job
+            # as not found instead, unless the caller is an operator or owns the id.
             if self._is_operator() or self._is_own_id(job_id):
                 raise
         return None
@@ -203,22 +205,22 @@ class ClientJobs:
         return await self.rights.network.jobs.counts()
 
     async def schedules(self) -> Sequence[JobSchedule]:
-        """Return the cron schedules. Only operators may read them, because their jobs belong to no token."""
+        """Return the cron schedules. Only operators may read them, because no client owns a scheduled job."""
         self.rights.check(*OPERATE)
         return await self.rights.network.jobs.schedules()
 
     async def change_all(
         self, action: BulkAction, function: str | None, *, dry_run: bool, **filters: Unpack[ClientFilters]
     ) -> dict[str, int]:
-        """Retry or cancel the matching jobs that the caller may use. Returns the count per function."""
+        """Retry or cancel all matching jobs that the caller may change. Returns the number of jobs per function."""
         jobs = self.rights.network.jobs
         owner = None if self._is_operator() else self.owner
         if owner is None:
             self.rights.check(*OPERATE)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
         if function is None:
-            # This dry run only validates the filters. The loop below always passes a function, so it could accept
-            # filters that are invalid without one.
+            # This dry run only validates the filters. Some filters are invalid without a function name. The loop below
+            # would not catch that mistake, because it always passes a name.
             await change(dry_run=True)
             functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
         else:
@@ -231,7 +233,10 @@ class ClientJobs:
         return {name: count for name, count in counts.items() if count}
 
     def check(self, status: JobStatus, *, is_use: bool = False) -> None:
-        """Check the right to see a job's status or, with ``is_use``, to change the job or read its data."""
+        """Raise unless the caller may see the job's status.
+
+        With ``is_use``, the caller must also be allowed to change the job and read its data.
+        """
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
@@ -291,16 +296,17 @@ class ClientJob:
                 yield status
 
     async def stream(self, after: int) -> AsyncGenerator[JobOutput]:
-        """Yield the job's output, which needs the same right as its result."""
+        """Yield the job's output. The caller must be allowed to read the job's result."""
         async with contextlib.aclosing(self._checked_for_use().stream(after=after)) as items:
             async for item in items:
                 self._checked_for_use()
                 yield item
 
     async def steps(self) -> Sequence[JobStep]:
-        """Return the job's steps, without their results if the caller's token is restricted.
+        """Return the job's steps.
 
-        A step can return a credential, or the result of a function that the caller may not call.
+        A step's result can contain a credential, or the output of another function. So results are blanked unless the
+        caller may call every function, or is an operator who may call this job's function.
         """
         steps = await self._job.steps()
         self._jobs.check(self.found)
@@ -310,9 +316,10 @@ class ClientJob:
         return [replace(step, result="") for step in steps]
 
     async def attempts(self) -> Sequence[JobAttempt]:
-        """Return the job's attempts. This needs the right to read the arguments, which tracebacks and logs may reveal.
+        """Return the job's attempts, with their tracebacks and logs.
 
-        Tracebacks and logs are redacted where they would show the code of a function that the caller may not call.
+        Tracebacks and logs can reveal the job's arguments, so the caller must be allowed to read the arguments. They
+        can also show the code of other functions. That code is redacted unless the caller may call those functions.
         """
         attempts = await self._checked_for_use().attempts()
         self._checked_for_use()
@@ -337,7 +344,7 @@ class ClientJob:
         return result
 
     async def children(self) -> Sequence[JobStatus]:
-        """Return the job's children. Except for operators, this omits functions that the caller may not call."""
+        """Return the child jobs whose functions the caller is allowed to call. An operator gets all child jobs."""
         children = await self._job.children()
         self._jobs.check(self.found)
         return [child for child in children if self._jobs.may_see_function(child.function)]
@@ -346,7 +353,10 @@ class ClientJob:
         await self._checked_for_use().answer_json(data, question_id=question_id, early=early)
 
     async def cancel(self, *, children: bool = False) -> bool:
-        """Cancel the job, and return whether it was unfinished. Cancelling children needs the right to call them."""
+        """Cancel the job. Returns False if the job had already ended.
+
+        With ``children``, also cancel its child jobs. The caller must be allowed to call their functions.
+        """
         # The children of a successful job are never cancelled, so they need no check.
         if children and self.found.state != "done":
             await self._check_descendants()

@@ -20,18 +20,21 @@ MAX_KEYS: Final = 1_000_000
 
 @exported_from("zmesh")
 class Retention(Struct, frozen=True, kw_only=True):
-    """Keeps the last ``last`` messages of each key, in each group separately. Messages without a key count as one key.
+    """Sets how many messages a publisher keeps for agents that join a group later.
 
-    So ``Retention()`` keeps the last value of each key, and ``Retention(last=100)`` the last hundred messages if they
-    have no keys. Beyond ``limit_bytes`` (payload, key and 200 bytes for each message) or ``max_keys`` keys, the oldest
-    messages are dropped, and counted as ``retained_evicted``. The messages are kept in memory, and are lost when the
-    node stops. Raises ``ConfigurationError``.
+    ``Retention()`` keeps the latest message for each key, and ``Retention(last=100)`` keeps the latest hundred. All
+    messages without a key are treated as having the same key.
+
+    When a group exceeds ``limit_bytes`` or ``max_keys``, its oldest messages are dropped. The statistic
+    ``retained_evicted`` counts these drops. Retained messages are kept in memory, so they are lost when the node stops.
+
+    Raises ``ConfigurationError`` if a limit is out of range.
     """
 
     last: int = 1
     """How many messages are retained for each key."""
     limit_bytes: int = 4 * 1024 * 1024
-    """The maximum size of the retained messages of each group."""
+    """The maximum size of each group's retained messages. A message counts as its payload and key plus 200 bytes."""
     max_keys: int = 10_000
     """The maximum number of keys in each group."""
 
@@ -42,15 +45,15 @@ class Retention(Struct, frozen=True, kw_only=True):
                 raise ConfigurationError(f"Retention: {name}={value!r} must be an integer from 1 to {maximum}")
 
     def new_records(self) -> RetainedStore:
-        """Internal. An empty store with these limits."""
+        """Internal. Return an empty ``RetainedStore`` with these limits."""
         return RetainedStore(self.last, self.limit_bytes, self.max_keys)
 
 
 class RetentionRules(Generic[T]):
-    """The retention of each group. Of the declared names and patterns that match a group, the latest one applies.
+    """Maps group names and wildcard patterns to retention settings. If several rules match a group, the newest wins.
 
-    Declaring None removes a rule and frees its memory. The None itself is stored only if it must override an earlier
-    pattern, as when ``sensors.*`` is retained but ``sensors.camera`` is not.
+    Declaring None turns retention off. Usually that just deletes the rule. But None is stored as a rule if it makes an
+    exception to an earlier pattern, such as excluding ``sensors.camera`` from ``sensors.*``.
     """
 
     def __init__(self) -> None:
@@ -68,7 +71,7 @@ class RetentionRules(Generic[T]):
         return max(found, key=lambda declared: declared[0])[1] if found else None
 
     def declare(self, group: str, value: T | None) -> None:
-        """Set the rule for a group name or pattern, and remove the earlier rules that it overrides completely."""
+        """Set the rule for a group name or pattern. Remove any earlier rules that can no longer apply."""
         if is_pattern(group):
             wanted = group.split(".")
             for each in [each for each in self._declared if _covers(wanted, each.split("."))]:

@@ -1,9 +1,10 @@
-"""The sending side of one group or of broadcasts: numbers the messages, and batches them into frames.
+"""The sending side of groups and broadcasts: numbers the messages, and batches them into frames.
 
-``PublishedTopic.append`` numbers a message. Once per tick of the event loop, ``TopicFlusher`` has every topic with new
-messages send them as one frame. A frame goes to the publish socket, which copies it to all subscribers. It goes over
-their links instead if it is too large for that socket, or if frames of many topics can be batched there. An urgent
-frame takes both paths, since either may be congested by large messages.
+``PublishedTopic.append`` numbers a message. Once per iteration of the event loop, ``TopicFlusher`` sends each topic's
+new messages as one frame.
+
+A frame normally goes to the PUB socket, which copies it to all subscribers. Very large frames go over each subscriber's
+link instead, and so do batches of many topics. An urgent frame takes both paths, because either path may be congested.
 """
 
 from __future__ import annotations
@@ -93,19 +94,19 @@ MAX_PATTERNS_PER_NODE: Final = 1_000
 # If at least this many topics have new messages in one loop iteration, their frames are batched and sent over the
 # links. That is cheaper than sending a packet for each topic on the PUB socket.
 MANY_TOPICS: Final = 8
-# If a full frame has at least ``BURST_MESSAGES`` messages, the next frame may be larger. That saves CPU time, because
-# each frame wakes every subscriber. The larger frames are sized so that ``BURST_FRAMES`` of them fit into the default
-# flow control window, and into the shared memory for large frames.
+# A burst begins when a frame fills up with at least ``BURST_MESSAGES`` messages. The next frame may then grow up to
+# ``MAX_BURST_BYTES``. Larger frames save CPU time, because each frame wakes every subscriber. ``BURST_FRAMES`` such
+# frames must fit into the default flow control window, and into the transport's shared memory.
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
-# Urgent frames may exceed the flow control window by a fixed number of bytes. Each frame counts as at least this size,
-# so that the allowance cannot be spent on a flood of tiny frames.
+# This is the minimum size that flow control counts for an urgent frame. Urgent frames may exceed the window by a fixed
+# number of bytes. Without a minimum, that allowance would let through a flood of tiny frames.
 URGENT_FRAME_BYTES: Final = 1024
 
 
 class FlushBatch:
-    """The frames of many topics in one tick of the loop, gathered for the link of each subscriber."""
+    """Collects the frames of many topics, and sends them to each subscriber as one batch."""
 
     __slots__ = ("_links", "frames", "now", "room_bytes", "timestamp")
 
@@ -115,7 +116,7 @@ class FlushBatch:
         self.timestamp = runtime.wall_ms()
         # The frames are keyed by the subscribing node's id.
         self.frames: dict[str, list[bytes]] = {}
-        # This many more bytes fit into the most congested link of the batch.
+        # This is the free space on the fullest link that the batch uses.
         self.room_bytes = MAX_NUMBER
 
     def open(self, node_id: str) -> bool:
@@ -190,9 +191,11 @@ class TopicParts(Struct, frozen=True):
 class PublishedTopic(SendQueue):
     """The sending side of one group, or of broadcasts. It numbers the messages, and sends them in batches.
 
-    This is the I/O driver of ``TopicPublisher`` (``protocol/topics.py``), which holds each frame until all subscribers
-    have acknowledged it. Each frame also goes to local agents, the store of retained messages, and ``newest=True``
-    subscribers. Publishing waits when the slowest subscriber or local agent is a full flow control window behind.
+    This class does the I/O for the state machine ``TopicPublisher``. The state machine keeps each frame until all
+    subscribers have acknowledged it. Publishing waits when the slowest receiver falls behind by a whole flow control
+    window.
+
+    Each frame also goes to local agents, to the store of retained messages, and to ``newest=True`` subscribers.
     """
 
     __slots__ = (
@@ -253,7 +256,7 @@ class PublishedTopic(SendQueue):
         self._receipts = AckWaiters(runtime.loop)
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
-        """Add a small message of normal priority without a key to the next frame. This is ``append``'s fast path."""
+        """Add a message to the next frame. This is a faster ``append`` for small, keyless, normal-priority messages."""
         if self.sender == from_agent and encoding is self._encoding:
             self._payloads.append(payload)
         elif self._record_groups or type(encoding) is not Encoding:
@@ -276,7 +279,7 @@ class PublishedTopic(SendQueue):
         return Receipt(self, number)
 
     def end_plain(self) -> None:
-        """Make the next message go through all checks, which the fast path skips while the sender stays the same."""
+        """Keep the next message off the fast path, so that it is fully checked."""
         self.sender = -1
 
     def append(
@@ -364,7 +367,7 @@ class PublishedTopic(SendQueue):
         return self._next - 1
 
     def readers(self) -> list[str]:
-        """The nodes with agents in the group, as far as this node knows, and this node itself."""
+        """Return the ids of this node and of all nodes that are known to receive the group's messages."""
         group = self.origin.group or ""
         parts = self._parts
         names = [
@@ -384,10 +387,10 @@ class PublishedTopic(SendQueue):
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
     def flush_into(self, batch: FlushBatch) -> bool:
-        """Add the pending frame to a batch of many topics. Returns False if the caller must still call ``end_tick``.
+        """Try to add this topic's pending frame to ``batch``. If this returns False, the caller must call ``end_tick``.
 
-        This is a fast version of ``_send`` for small frames. It matters to programs with many topics, such as one per
-        sensor, where each frame has only one message.
+        This is a faster version of ``_send`` for small frames. It helps programs that publish single messages to many
+        topics, such as one topic per sensor.
         """
         record_groups = self._record_groups
         machine = self.machine
@@ -407,8 +410,8 @@ class PublishedTopic(SendQueue):
         if group is None or not machine.was_published_to:
             return False
         for node_id, subscriber in machine.subscribers.items():
-            # The publisher does not wait for a lagging subscriber, so frames could pile up on its link. Use the PUB
-            # socket instead, which drops frames when its queue is full.
+            # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
+            # False makes the caller send the frame on the PUB socket, which drops frames when its queue is full.
             if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
                 return False
         self._record_groups = []
@@ -437,7 +440,7 @@ class PublishedTopic(SendQueue):
         return True
 
     def end_tick(self) -> None:
-        """Send what was appended in this tick of the loop, and deliver the tick's frames to the agents of this node."""
+        """Send the pending messages, and deliver them to local agents. This runs once per event loop iteration."""
         self.flush()
         undelivered = self._undelivered
         self._undelivered = []
@@ -447,8 +450,8 @@ class PublishedTopic(SendQueue):
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
         if (frame := self._send()) is not None:
-            # Queue the frame for local delivery even if no local agent is in the group. It then uses up credit until
-            # the next loop iteration, which forces a tight publishing loop to yield once the window is full.
+            # Queue the frame for local delivery even if no local agent is in the group. A queued frame holds credit
+            # until the next event loop iteration. So a task that publishes nonstop runs out of credit, and must yield.
             self._keep_here(frame)
 
     def _keep_here(self, frame: PublishedMessages) -> None:
@@ -459,8 +462,8 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        # Wake the tasks that wait for a receipt or for credit. ``_ticket`` is 0 if no sender has ever had to wait, and
-        # is cheaper to test than ``waiters``.
+        # Wake the tasks that wait for an acknowledgement or for credit. Testing ``_ticket`` first is only an
+        # optimization: it is 0 if no sender has ever waited.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 
@@ -561,7 +564,7 @@ class PublishedTopic(SendQueue):
                 self._parts.large.send(node_id, self.topic, frame)
 
     def skip_too_large(self, node_id: str, position: int) -> None:
-        """If message ``position`` exceeds a subscriber's size limit, tell the subscriber to skip it as lost."""
+        """Tell a subscriber to skip message number ``position`` if the message exceeds the subscriber's size limit."""
         unicast = self._parts.unicast
         if unicast.is_too_large(node_id, self._runtime.max_message_bytes):
             frame = self.machine.large_at(position)
@@ -581,7 +584,7 @@ class PublishedTopic(SendQueue):
     # -- subscribers ---------------------------------------------------------------------------------------------------
 
     def matches(self, pattern: str) -> bool:
-        """Whether this is a group that ``pattern`` matches. No pattern matches the broadcast."""
+        """Whether ``pattern`` matches this topic's group name. Always False for the broadcast topic."""
         return self.origin.group is not None and matches(pattern, self.origin.group)
 
     def enlist(self, node_id: str) -> None:
@@ -657,8 +660,8 @@ class PublishedTopic(SendQueue):
         if len(data) <= LAST_CHUNK_BYTES:
             parts.large.send_repair(node_id, self.topic, data)
         elif not parts.unicast.is_too_large(node_id, len(data)):
-            # A page this large has only one message. The negated message number identifies the transfer, so that it is
-            # not mistaken for a duplicate of the live frame with that number.
+            # A page this large holds only one message. Send it under the negated message number. Otherwise, the
+            # subscriber could mistake the page for a duplicate of the original message.
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:
             parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
@@ -692,15 +695,15 @@ class PublishedTopic(SendQueue):
         return self.machine.has_subscribers
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the agent that holds ``credit`` is blocking this topic.
+        """Whether the local agent that holds ``credit`` is blocking this topic.
 
-        That is the case if locally unhandled messages fill the flow control window, and the agent has finished no
-        message for ``wait_s``.
+        Two conditions must hold. The flow control window is full of messages that local agents have yet to handle. And
+        this agent has made no progress for ``wait_s`` seconds.
         """
         return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
-        """Wake waiting senders and receipts, because subscribers or agents have made progress."""
+        """Wake the tasks that wait for credit or for an acknowledgement. Call this when a receiver makes progress."""
         if self.closed is not None:
             return
         if self._receipts.waiting:
@@ -711,9 +714,8 @@ class PublishedTopic(SendQueue):
     def _credit(self) -> int:
         """The number of bytes that flow control allows to be sent now.
 
-        Once the window is full, a limited amount of urgent messages may still be sent. The result is then zero or
-        negative: -1024 means that 1024 urgent bytes have been sent beyond the window. Ordinary messages never make the
-        result negative, so they cannot use up the allowance for urgent messages.
+        Only urgent messages can make the result negative. They may exceed a full window by a limited amount: -1024
+        means that they have exceeded it by 1024 bytes.
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
@@ -723,18 +725,18 @@ class PublishedTopic(SendQueue):
         return room if room < room_here else room_here
 
     def credit_wanted(self) -> None:
-        """Do nothing. Credit returns with the subscribers' acknowledgements, and a timer asks for any that are late."""
+        """Do nothing. A topic does not request credit, because its subscribers' acknowledgements restore the credit."""
 
     @property
     def acked(self) -> int:
-        """The number below which all messages are acknowledged, ignoring subscribers that are no longer waited for."""
+        """The number of the first unacknowledged message. Lagging and departed subscribers are ignored."""
         return self.machine.acked
 
     def is_acknowledged(self, number: int) -> bool:
         return number < self.machine.next_record and number < self.acked
 
     async def acknowledged(self, number: int) -> None:
-        """Wait until every subscriber that is still waited for has the message."""
+        """Wait until all subscribers have message ``number``. Lagging and departed subscribers are ignored."""
         if self.is_acknowledged(number):
             return
         self.check_open()
@@ -756,7 +758,7 @@ class PublishedTopic(SendQueue):
         )
 
     def cause_of(self, number: int) -> str:
-        """The cause if the message has failed, else ""."""
+        """Return the reason why message ``number`` was lost, or "" if it was not lost."""
         return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
 
     def close(self, error: NetworkError) -> None:
@@ -779,7 +781,8 @@ class BroadcastTopic(PublishedTopic):
 
     @property
     def _burst_bytes(self) -> int:
-        # Frames stay small on the trees, because each hop receives a whole frame before forwarding it.
+        # Keep frames small when they are forwarded along spanning trees. Each hop must receive a whole frame before it
+        # can forward the frame.
         return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
 
     def _push(self, count: int, data: bytes) -> None:
@@ -787,11 +790,15 @@ class BroadcastTopic(PublishedTopic):
 
     @property
     def acked(self) -> int:
-        """The subscribers, and the neighbours in the trees, have everything below this number."""
+        """The number of the first message that a subscriber or a spanning tree neighbour has yet to acknowledge."""
         return min(self.machine.acked, self._trees.delivered)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """Retransmit from the trees' buffer if possible, for a node that has just switched from trees to PUB/SUB."""
+        """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
+
+        Prefer the frames that ``BroadcastTrees`` has buffered. The subscriber may need them if it has only just
+        switched from spanning trees to PUB/SUB.
+        """
         effects = super().repair(now, node_id, position)
         held = self._trees.held_from(position)
         return effects if held is None else (SendRepair(node_id, tuple(held)),)

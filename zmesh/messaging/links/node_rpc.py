@@ -28,8 +28,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.registry.registry import Registry
 
-# The handlers of these reply types are registered at startup, not at the first call. After a restart, a reply to a call
-# of the previous process may arrive before this process has made any call.
+# ``NodeRpc`` registers a handler for each of these reply types at startup. Waiting for the first call would be too
+# late: a restarted node can receive replies that were meant for its previous process.
 REPLY_TYPES: Final = (
     ActivityReport,
     AuditReport,
@@ -78,7 +78,7 @@ class NodeRpc:
         self._links = plane.links
         self._registry = registry
         self._tickets = count(1)
-        # The key is the called node's id, the type of the reply, and the ticket.
+        # These calls are waiting for a reply. Each key is (id of the called node, reply type, request id).
         self.pending: dict[tuple[str, type, int], _PendingCall] = {}
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
@@ -93,7 +93,10 @@ class NodeRpc:
         self.link_to(node_id).append_control(message)
 
     async def call(self, node_id: str, make_request: Callable[[int], ControlMessage], reply_type: type[R]) -> R:
-        """Send ``make_request(ticket)`` to a node, and return its reply. Raises ``PeerLost`` if the session ends."""
+        """Send a request to a node, and return the reply.
+
+        ``make_request`` takes a request id, and builds the request. Raises ``PeerLost`` if the session ends.
+        """
         return await self._call(node_id, make_request, reply_type, None)
 
     async def call_multipart(
@@ -137,7 +140,10 @@ class NodeRpc:
             call.future.set_result(reply)
 
     def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
-        """Fail the calls to a node after a lost session. If ``below`` is set, fail only requests numbered below it."""
+        """Fail the pending calls to a node whose session was lost.
+
+        If ``below`` is set, a call fails only if its ``request_number`` is less than ``below``.
+        """
         for (called, _, _), call in self.pending.items():
             if called != node_id or call.future.done() or call.on_part is not None:
                 continue

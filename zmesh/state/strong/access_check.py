@@ -40,11 +40,11 @@ from zmesh.state.strong.voters import VOTERS_PREFIX
 # This is the key prefix of singletons, periodic work and keyed agents.
 WORK: Final = "~work/"
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
-# These are the parts after "~work/NAME/" in the keys that record where keyed agents run. The empty string matches a
-# read of the whole prefix "~work/NAME/".
+# The keys under "~work/NAME/node" and "~work/NAME/slot" record where keyed agents run. The empty string stands for the
+# whole prefix "~work/NAME/".
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
-# These names follow "~job/NAME/data/TOKEN/" in the keys of a job's data.
+# A job's data is stored under "~job/FUNCTION/data/JOB_UID/". These names come next in the key.
 JOB_ARGUMENTS = "arguments"
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
@@ -53,7 +53,7 @@ CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
 CALLERS_STATES: Final = (b"q", b"c")  # The status of a queued or cancelled job begins with one of these bytes.
 
 Need = tuple[Act, str]
-# This permission is needed to change where shared state is stored. Nodes that may replicate all state have it.
+# This is the permission to change where shared state is stored. A node has it if the node may replicate all state.
 PLACING: Final = (Act.WRITE, ANYTHING)
 
 
@@ -72,7 +72,7 @@ class StrongAccessCheck:
         self._keys_of = keys_of
 
     def check(self, txn: Txn) -> None:
-        """Raises ``Refused`` if this node may not carry out the transaction."""
+        """Raise ``Refused`` unless the policy allows this node to run the transaction."""
         if self._access.policy is not None:
             for act, target in self._to_check(self._own, needs_of(txn)):
                 self._access.check(act, target)
@@ -123,14 +123,14 @@ class StrongAccessCheck:
         return all(self._access.may(node_id, *need) is not False for need in held)
 
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
-        """Yield each required permission once, except for two cases that need no policy check.
+        """Yield the permissions in ``needs`` that must be checked against the policy, without duplicates.
 
-        A node that may serve a name (``OFFER``) does not also need the right to call it (``ASK``). This lets a host of
-        keyed agents read their placement table.
+        Two permissions are skipped, because other rights imply them:
 
-        A node that may replicate state does not also need the right to move shards (``PLACING``). This matters for a
-        dry-run policy, which would otherwise report such a node's moves as violations. Those reports would be false:
-        once the policy is enforced, a node without the right no longer tries to move shards.
+        - A node that may serve a name (``OFFER``) may also call it (``ASK``). A node that hosts keyed agents needs this
+          to look up where they run.
+        - A node that may replicate state may also move shards (``PLACING``). Checking this permission would make a
+          dry-run policy report false violations, for moves that the node would never attempt under an enforced policy.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -153,7 +153,7 @@ class StrongAccessCheck:
         return self._access.explain(node_id, *missing)
 
     def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
-        """Yield a request's writes that must be checked for encryption, if any policy requires encrypted values."""
+        """Yield the writes in ``message`` to check for encryption. Yield nothing if no policy requires encryption."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
             for command in map(decode, message.commands):
@@ -204,7 +204,8 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
     for operation in operations:
         if isinstance(operation, Put | Delete):
             written.add(operation.key)
-            if owner := owner_of(operation.key):  # Whoever may put a value may put and delete its chunks.
+            # A large value is stored in chunks. Changing a chunk needs the same permission as writing the value.
+            if owner := owner_of(operation.key):
                 yield from _needs_of_operations([Put(owner, b"")])
             elif isinstance(operation, Put) and operation.key.startswith(JOBS):
                 yield from _need_of_job(Act.WRITE, operation.key, None if operation.lease else operation.value)
@@ -219,9 +220,10 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
-    """Yield the permission needed to access a key.
+    """Yield the permission needed to access ``key``.
 
-    The prefix "a.b" also matches keys such as "a.bc", so it needs access to all keys under "a.".
+    With ``is_prefix``, the permission must cover all keys that start with ``key``. Policies match only whole
+    dot-separated segments, so the prefix "a.b" needs access to everything under "a.".
     """
     if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
         yield from _need_of_job(act, key, None)
@@ -252,11 +254,12 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
 
 
 def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
-    """Yield the permission that is needed for a job's key.
+    """Yield the permission that is needed to access a job's key.
 
-    A node that may call a function may also read, spawn, answer, cancel and retry its jobs. All other access needs the
-    permission to serve the function. For a put without a lease, ``value`` is the value being written. For any other
-    operation, it is None.
+    A node that may call a function may also read, spawn, answer, cancel and retry the function's jobs. All other access
+    needs the permission to serve the function.
+
+    ``value`` is the value being written. It is None for reads, deletes, and writes that have a lease.
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
     if not name:
@@ -278,7 +281,7 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
 
 
 def data_name(key: str) -> str:
-    """Return the part of a key after "~job/NAME/data/TOKEN/", or "" if the key has another form."""
+    """Return the part of a key after "~job/FUNCTION/data/JOB_UID/", or "" if the key has another form."""
     parts = key.split("/", 4)
     return parts[4] if len(parts) == 5 and parts[2] == "data" else ""
 
