@@ -5,7 +5,7 @@ python examples/fenced_resource.py write ann      # in another: writes as long a
 python examples/fenced_resource.py write bob      # in a third: waits for the lock
 
 After a few seconds, suspend ann with Ctrl-Z, and bob soon gets the lock. Then resume ann with ``fg``: her next write
-has a stale token, and is rejected. Checking the lock before the write could not have prevented that.
+has a stale token, and is rejected. Checking the lock is not enough, because it can expire just after the check.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ async def write(name: str) -> None:
             async with network.coordinator.lock("resource", ttl_s=2.0) as lock:
                 print(f"{name} holds the lock, token {lock.fencing_token}")
                 while lock.is_held:
-                    # If the process is suspended here, its lock may expire. It still writes when it resumes, because it
-                    # has already checked ``is_held``.
+                    # If the process is suspended here, the lock may expire. The write below still happens, because
+                    # ``is_held`` has already been checked.
                     await asyncio.sleep(0.5)
                     try:
                         await agent.request(GUARD, f"{lock.fencing_token} {name} was here".encode())

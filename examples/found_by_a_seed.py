@@ -1,4 +1,4 @@
-"""The simulator finds a bug in five small programs, shrinks the run that shows it, and checks the fix.
+"""The simulator finds a bug in a small distributed system, shrinks the failing run, and checks the fix.
 
     python examples/found_by_a_seed.py
 
@@ -31,7 +31,8 @@ from zmesh.testing import (
 )
 
 LEASE_S = 2.0
-LOCKS, STORE = "n0", "n1"  # All other hosts are workers.
+# These hosts run the lock server and the store. All other hosts are workers.
+LOCKS, STORE = "n0", "n1"
 SEEDS = 200
 
 
@@ -128,7 +129,7 @@ class Careless(Subject):
 
 
 class Fencing(Careless):
-    """The same system, with a store that checks fencing tokens."""
+    """Like ``Careless``, but the store checks fencing tokens."""
 
     store = staticmethod(fencing_store)
 

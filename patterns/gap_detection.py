@@ -50,10 +50,11 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 KEPT_BYTES: Final = 16 * 1024 * 1024
 HEARTBEAT_S: Final = 1.0
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-# Messages beyond this queue length are dropped for a slow subscriber, which requests them again later.
+# The publisher queues at most this many messages per subscriber, and drops the rest. The subscriber requests the
+# dropped messages later.
 MAX_QUEUED: Final = 10_000
 
-# The names of the publisher's socket, and of the subscriber's.
+# These are socket names. Each socket is named after the side that it talks to.
 SUBSCRIBERS: Final = "subscribers"
 PUBLISHER: Final = "publisher"
 
@@ -110,7 +111,7 @@ class _NumberedPublisher(Listener[None]):
             keeps_last: Whether a new subscriber first gets the last message of each topic.
             kept_bytes: The size of the buffer of recent messages for retransmission.
             heartbeat_s: The interval between two heartbeats.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -152,15 +153,18 @@ class AsyncNumberedPublisher(_NumberedPublisher, AsyncHandle[None]):
     """``NumberedPublisher`` for asyncio. It answers subscribers whenever the event loop runs."""
 
     def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
-        """Send frames, or a codec's value, without blocking. With ``copy=False``, never change the buffers again."""
+        """Send a message without blocking. With a codec, pass one value instead of frames.
+
+        With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
+        """
         self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
 
 
 def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | None) -> SocketConfig:
     """Return the configuration of a publisher's XPUB socket.
 
-    ``XPUB_VERBOSE`` reports duplicate subscriptions too, because a subscriber may reconnect before ZeroMQ has noticed
-    that its old connection is dead.
+    The publisher must see every subscription. After a quick reconnect, ZeroMQ would hide a subscription as a duplicate.
+    ``XPUB_VERBOSE`` prevents that.
     """
     defaults: Options = {zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED}
     return SocketConfig(zmq.XPUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes)
@@ -190,7 +194,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             from_first: Whether to also receive earlier messages that the publisher still has.
             pulse: The heartbeat interval and timeout.
             window_bytes: The size limit of the unread messages of each topic.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -269,8 +273,8 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
             return await self._receive_newest()
         item = await self._driver.next()
         if self._machine.take(item):
-            # Reading the item may have changed the machine's deadline. Call ``act`` with a function that does nothing,
-            # because ``act`` also updates the driver's timer.
+            # Reading the item may have changed ``next_deadline``. Run an empty action to make the driver update its
+            # timer.
             self._driver.act(lambda now: ())
         return self._decode(item) if self._codec.has_values else item
 
@@ -292,16 +296,17 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
 
 # -- messages between an XPUB and its XSUBs ----------------------------------------------------------------------------
 
-# Each message from the publisher has a topic, a header and a body. Two topic prefixes are reserved: one for heartbeats,
-# and one for private topics, which carry replies to a single subscriber. Neither byte occurs in UTF-8, so they cannot
-# clash with a user's text topic.
+# Each message from the publisher has a topic, a header and a body. The two bytes below are reserved topic prefixes.
+# HEARTBEAT marks heartbeats, and PRIVATE marks replies to a single subscriber. Neither byte occurs in UTF-8, so they
+# cannot clash with a user's text topic.
 HEARTBEAT: Final = b"\xfe"
 PRIVATE: Final = b"\xff"  # The subscriber's identity follows this byte.
 IDENTITY_BYTES: Final = 16
 
 _HEADER: Final = struct.Struct(">cQQ")
 _QUERY: Final = struct.Struct(f">c{IDENTITY_BYTES}sQ")
-HIGHEST: Final = 2**62  # Sequence numbers never get this high, so such a message is invalid.
+# Valid sequence numbers are below this limit.
+HIGHEST: Final = 2**62
 
 
 class HeaderKind(enum.Enum):
@@ -383,9 +388,10 @@ def check_topic(topic: bytes) -> None:
 # -- the subscriber's machine ------------------------------------------------------------------------------------------
 
 MESSAGE_BYTES: Final = 100  # This is the memory overhead of each buffered message.
-READ_AHEAD: Final = 64  # Reading messages in batches halves the driver's time per message.
-# A subscriber does not repeat an unanswered query while a large message is arriving, because the answer may be in or
-# behind that message. It waits at most this long, because the publisher may also have dropped the answer.
+# A subscriber reads up to this many messages in one batch. Batching halves the driver's time per message.
+READ_AHEAD: Final = 64
+# This is the longest time that a subscriber waits before it repeats an unanswered query. The subscriber waits this long
+# only while a large message is arriving, because that message may be delaying the answer.
 MAX_ANSWER_DELAY_S: Final = 60.0
 
 
@@ -433,8 +439,10 @@ SubscriberEffects = list[Effect[Published | Missed]]
 class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     """Subscribes to ``prefixes``. One ``TopicSubscriber`` per topic checks the sequence numbers.
 
-    The subscriber first joins: it asks the publisher at which sequence number to start each topic. If a message arrives
-    before the answer, its topic starts at that message. With ``from_first``, every topic starts at message 1 instead.
+    The subscriber first asks the publisher for each topic's starting sequence number. This phase is called joining. If
+    a message arrives before the answer, the subscriber starts from that message. With ``from_first``, the subscriber
+    always starts from message 1.
+
     ``identity`` is 16 random bytes that name the subscriber's private reply topic.
     """
 
@@ -462,16 +470,16 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._window_bytes = window_bytes
         self._run: int | None = None
         self._wants_first = from_first
-        # If true, a topic that is seen for the first time is read from message 1. This becomes true once the publisher
-        # has listed its topics, because any other topic must have been created after the subscription.
+        # If true, each new topic is read from message 1. This becomes true once the publisher has listed its topics,
+        # because a topic that is missing from that list was created after the subscription.
         self._is_from_first = from_first
         self._topics: dict[bytes, TopicSubscriber[Published]] = {}
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
-        # These topics have unread messages, so their buffers may be full. A topic with a full buffer stops its timer
-        # for requesting lost messages. When the user reads a message, ``take`` restarts that timer if necessary.
+        # These topics may have stopped requesting lost messages because their buffers are full. ``take`` checks such a
+        # topic again when the user reads one of its messages.
         self._full: dict[bytes, None] = {}
-        # This maps each prefix whose topic list is incomplete to the position of its next page.
+        # The publisher lists its topics in pages. This maps each prefix to the offset of the next page to request.
         self._next_pages: dict[bytes, int] = {}
         self._topics_received_in_page = 0
         self._ask_at = math.inf
@@ -492,7 +500,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
         subscriber = self._topics.get(frames[0]) if len(frames) > 2 else None
         if subscriber is not None and len(frames[1]) == _HEADER.size:
-            # The fast path: the next message in order, while nothing is missing and the user keeps up.
+            # Fast path: deliver the message at once if no messages are missing and the topic's buffer has room.
             letter, run, number = _HEADER.unpack(frames[1])
             is_next = letter == _MESSAGE and run == self._run and number == subscriber.expected == subscriber.known_end
             if is_next and subscriber.held_bytes < self._window_bytes and self.state is _LISTENING:
@@ -524,7 +532,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Postpone timeouts and retries while a large message arrives, since heartbeats and answers queue behind it."""
+        """Postpone timeouts and retries while a large message is arriving, because it delays all later messages."""
         if not progress.received_bytes:
             return
         self._silent_at = now + self._pulse.silence_s
@@ -569,7 +577,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._ask_at)
 
     def take(self, item: Published | Missed) -> bool:
-        """Free the buffer space of an item that the user has read. Returns whether the deadline may have changed."""
+        """Free the buffer space of an item that the user has read. Returns True if ``next_deadline`` may be earlier."""
         subscriber = self._topics.get(item.topic)
         if subscriber is None or isinstance(item, Missed):
             return False
@@ -581,13 +589,14 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return item.topic not in self._full
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
-        """Return the newest message that has replaced ``item``, or else ``item`` itself."""
+        """Return ``item`` unchanged. ``NewestSubscriberMachine`` overrides this to return the newest message."""
         return item
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
-        """Forget the publisher's id when an unread item is discarded.
+        """Handle a discarded item by forgetting the publisher's run id.
 
-        The next connection then looks like a restart of the publisher, and reports a gap of unknown size.
+        On the next connection, the subscriber assumes that the publisher has restarted. It then reports ``Missed``, so
+        the user learns of the loss.
         """
         self._run = None
         return []
@@ -606,7 +615,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._receive_topic(now, frames[0], header, frames[1:])
 
     def _begin_run(self, run: int) -> SubscriberEffects:
-        """Reset all topics for a newly started publisher, and report that their last messages may be lost."""
+        """Forget all topics, because the publisher is new or has restarted. Reports ``Missed`` for each old topic."""
         lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._topics]
         self._is_from_first = self._wants_first or self._run is not None
         self._run = run
@@ -660,9 +669,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 subscriber.receive_subscribed(now, 1)
         if header.kind is HeaderKind.MESSAGE:
             if subscriber.expected is None:
-                # Choose the topic's starting sequence number now, instead of waiting for the publisher's topic list.
-                # That list may come late or never: a blocking publisher answers only while its program calls it, and
-                # the program may exit.
+                # Start reading this topic now, instead of waiting for the publisher's topic list. That list may never
+                # come, because a blocking publisher answers only during ``publish`` and ``run``.
                 subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES
@@ -676,7 +684,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._carry_out(topic, effects)
 
     def _carry_out(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
-        """Convert the effects of a ``TopicSubscriber`` to effects for the driver, and record its next deadline."""
+        """Convert a ``TopicSubscriber``'s effects to this machine's effects, and record the topic's next deadline."""
         subscriber = self._topics[topic]
         translated = SubscriberEffects()
         for effect in effects:
@@ -714,14 +722,15 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
 
     def __init__(self, prefixes: bytes | Sequence[bytes], identity: bytes, **settings: Any) -> None:
         super().__init__(prefixes, identity, **settings)
-        self._numbers: dict[bytes, int] = {}  # Each topic ignores messages up to this sequence number.
+        # This maps each topic to its latest sequence number. Only messages with a higher number are accepted.
+        self._numbers: dict[bytes, int] = {}
         self._newest: dict[bytes, Published] = {}  # Holds the newest unread message of each topic.
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
         return self._newest.pop(item.topic, item)
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
-        """Ask for the topic's newest message again on the next connection."""
+        """Forget the topic's newest message, so that the subscriber requests it again after reconnecting."""
         self._newest.pop(item.topic, None)
         self._numbers[item.topic] = 0
         return []
@@ -804,8 +813,8 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
 PAGE: Final = 4000  # One response holds at most this many topics or messages.
 # A subscriber that has not requested the topic list after this long is assumed to be a plain SUB socket.
 PLAIN_AFTER_S: Final = 0.1
-# The last message of each topic is republished for a new plain SUB socket, in batches of ``PAGE``. This pause between
-# batches keeps the subscriber's queue, which holds ``MAX_QUEUED`` messages, from overflowing.
+# This is the pause between two batches when the publisher republishes each topic's last message. Without a pause, a
+# subscriber's queue could overflow.
 PAGE_S: Final = 0.05
 
 
@@ -822,9 +831,9 @@ class _PublishedTopic:
 class NumberedPublisherMachine(PatternMachine[Any]):
     """Numbers messages, and buffers them for retransmission. ``run`` is a random id that changes at each restart.
 
-    With ``keeps_last``, a new subscriber first gets the last message of each topic. The publisher cannot address a
-    single plain SUB socket, so when one subscribes, it republishes those messages to all subscribers. A
-    ``NumberedSubscriber`` discards the duplicates by their sequence numbers.
+    With ``keeps_last``, a new subscriber first gets the last message of each topic. A plain SUB socket cannot be
+    addressed individually. When such a socket subscribes, the publisher republishes the last messages to everyone. A
+    ``NumberedSubscriber`` discards the duplicates.
     """
 
     def __init__(
@@ -901,7 +910,10 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         return self._answer_topics(query)
 
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
-        """Send a heartbeat and each active topic's next number, which lets subscribers detect a lost last message."""
+        """Send a heartbeat when it is due, and announce the next sequence number of each recently used topic.
+
+        These numbers let a subscriber notice that it has missed a topic's last message.
+        """
         effects = self._answer_plain(now) if now >= self._plain_at else []
         if now < self._heartbeat_at:
             return effects

@@ -39,7 +39,7 @@ from zmesh.patterns.machine.protocol import (
 from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, setting
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
-# The names of the queue's sockets, and of the worker's.
+# These are socket names. The queue has the sockets CLIENTS and WORKERS, and a worker has the socket QUEUE.
 CLIENTS: Final = "clients"
 WORKERS: Final = "workers"
 QUEUE: Final = "queue"
@@ -56,7 +56,7 @@ class Limits:
     work_s: float = 30.0
     """A worker that sends no part of its reply for this many seconds is considered hung."""
     waiting_s: float = 30.0
-    """A request is dropped after waiting this many seconds for a worker. Its client has retried by then."""
+    """A request is dropped after waiting this many seconds for a worker. The client is expected to retry."""
     waiting: int = 10_000
     """The maximum number of queued requests."""
     tries: int = 3
@@ -174,12 +174,12 @@ class WorkerHandle(Handle[list[bytes]]):
         self._drive(machine, {QUEUE: config}, context)
 
     def send_part(self, *frames: Any) -> None:
-        """Send a part of the reply while ``handle`` works on the request. What ``handle`` returns is the last part."""
+        """Send a partial reply from inside a request handler. The handler's return value is sent as the last part."""
         self._driver.act(self._machine.send_part, self._codec.encode(frames, copy=True))
 
 
 class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
-    """A blocking worker. It sends no heartbeats during a request, so the queue waits up to ``Limits.work_s``."""
+    """A blocking worker. It sends no heartbeats while it is busy, so only ``Limits.work_s`` detects a hang."""
 
     def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle requests one at a time, until ``stop`` is called.
@@ -206,9 +206,10 @@ class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
     """An asyncio worker. It keeps sending heartbeats during a request, unless the handler blocks the event loop."""
 
     async def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
-        """Reply to each request with ``handle(request)``, which may be a coroutine function, until cancelled.
+        """Reply to each request with ``handle(request)``, until cancelled. ``handle`` may be a coroutine function.
 
-        The handler's exceptions are logged and sent as ``HandlerFailed``, or propagate with ``raise_errors``.
+        By default, the handler's exceptions are logged and sent to the client as ``HandlerFailed``. With
+        ``raise_errors``, this method raises them instead.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
@@ -239,7 +240,7 @@ class _ParanoidPirateWorker(WorkerHandle):
         Args:
             endpoint: The queue's ``workers`` address, or the address of a pipeline.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -291,8 +292,8 @@ class WorkerMessage(NamedTuple):
     body: Sequence[bytes] = ()
 
 
-# This return address belongs to no client. A worker sends its reply here to tell the queue that it is idle again,
-# without answering the real client.
+# This return address belongs to no client. A worker can reply to this address to show that it is idle again. The real
+# client then gets no answer.
 NOBODY: Final = (b"zmesh-nobody",)
 
 
@@ -389,7 +390,7 @@ WorkerEffects = list[Effect[list[bytes]]]
 
 
 class WorkerMachine(PatternMachine[list[bytes]]):
-    """Delivers one request at a time, and expects ``reply`` before the next.
+    """A worker's state machine. It delivers one request at a time, and then waits for a call to ``reply``.
 
     An idle worker reconnects whenever the queue has been silent for ``silence_s``. If the queue disconnects the worker
     repeatedly, the worker backs off exponentially, from ``pause_s`` to ``longest_pause_s``.
@@ -450,12 +451,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone the heartbeat timeout while a large message is in transit.
 
-        The broker's heartbeats wait behind a large request, and some brokers send none until the reply has arrived.
+        A large request delays the broker's heartbeats. A large reply can delay them too, because some brokers send no
+        heartbeats to a busy worker.
         """
         self._lost_at = now + self._pulse.silence_s
 
     def send_part(self, now: float, body: Frames) -> WorkerEffects:
-        """Send a part of the reply; more follows."""
+        """Send a partial reply. Use ``reply`` for the last part."""
         self._check_working()
         message = WorkerMessage(WorkerCommand.PARTIAL, self._address, body)
         if not self._codec.encode(message):
@@ -473,14 +475,17 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._lost_at = now + self._pulse.silence_s
         message = WorkerMessage(WorkerCommand.REPLY, self._address, body)
         if type(body) is ErrorReply and not accepts_errors(self._address):
-            # This client does not understand error replies. Tell the queue that this worker is idle without answering
-            # the client, so that the queue reassigns the request. Sending DISCONNECT would do that too, but it crashes
-            # the ZeroMQ Guide's Python broker.
+            # This client does not understand error replies, so send it nothing. Only tell the queue that this worker is
+            # idle, so that the queue reassigns the request. Avoid DISCONNECT here, because it crashes the ZeroMQ
+            # Guide's Python broker.
             message = self._ready if self._codec.may_register_again else message._replace(address=NOBODY)
         return [*self._send(now, message), *self._begin_next()]
 
     def abandon(self, now: float, item: list[bytes]) -> WorkerEffects:
-        """Disconnect after a failed handler, so that the queue reassigns the request. ``resume`` registers again."""
+        """Disconnect after the handler has failed, so that the queue reassigns the request.
+
+        The worker stays unregistered until ``resume`` is called.
+        """
         if self.state not in (WorkerState.WORKING, WorkerState.ORPHANED):
             return []
         farewell = self.leave(now)
@@ -579,7 +584,7 @@ REGISTERED_WORKER_STATES: Final = StateTable(
 
 
 class RegisteredWorker:
-    """The queue's record of a worker, which is considered dead if it stays silent until ``lost_at``."""
+    """The queue's record of a worker. The worker is considered dead if it stays silent until the time ``lost_at``."""
 
     __slots__ = (
         "asked_at",
@@ -866,7 +871,7 @@ class WorkerQueueMachine(QueueMachine):
         return self._dismiss(routing_id)
 
     def _dismiss(self, routing_id: bytes) -> list[Effect[None]]:
-        """Send DISCONNECT, which makes a worker register again, if the protocol has that command."""
+        """Send DISCONNECT to make the worker register again. Does nothing if the protocol lacks that command."""
         frames = self._codec.encode(WorkerMessage(WorkerCommand.DISCONNECT))
         return [SendMessage(WORKERS, [routing_id, *frames])] if frames else []
 

@@ -1,10 +1,9 @@
-"""Pipeline: many tasks for many workers, and their results as they come (docs/patterns/pipeline.md).
+"""Pipeline: distributes tasks to workers, and collects the results (docs/patterns/pipeline.md).
 
-One program distributes tasks and collects results (the Guide's ventilator and sink), so it can reassign the task of a
-lost worker. Each worker gets one task at a time.
-(P. Hintjens, The ZeroMQ Guide, chapter 1, "Divide and Conquer".)
+Each worker is a ``ParanoidPirateWorker``, and gets one task at a time. The same program sends the tasks and receives
+the results, so it can reassign the task of a lost worker.
 
-The workers are ``ParanoidPirateWorker``s, from ``paranoid_pirate.py``.
+See P. Hintjens, The ZeroMQ Guide, chapter 1, "Divide and Conquer".
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ class _Pipeline(Listener[TaskDone]):
             work_s: The time limit of a task, after which its worker counts as lost and the task is reassigned.
             tries: The maximum number of workers that one task is assigned to.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -98,7 +97,7 @@ class _Pipeline(Listener[TaskDone]):
             raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
     def _add(self, source: Iterator[Task]) -> bool:
-        """Submit tasks until ``at_once`` are unfinished. Returns whether any task is unfinished."""
+        """Submit tasks from ``source``, up to the ``at_once`` limit. Returns whether any task is unfinished."""
         for task in islice(source, self._at_once - len(self._open)):
             frames = self._codec.encode_body(task)
             number = self._machine.next_number()
@@ -210,7 +209,7 @@ class PipelineMachine(WorkerQueueMachine):
         return self.receive_from_worker(now, frames[0], frames[1:])
 
     def backlog_bytes(self, socket: str) -> float:
-        """Never drop unread results, which would have to be recomputed. There is at most one per worker anyway."""
+        """Return infinity, so that no result is dropped. Each worker has at most one unread result."""
         return math.inf
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:

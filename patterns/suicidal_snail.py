@@ -70,7 +70,7 @@ class _SnailPublisher(Listener[None]):
         self._drive(self._machine, {FEED: config}, context)
 
     def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
-        """Send a message to the subscribers of the topic, or of a prefix of it, without blocking.
+        """Publish a message without blocking. It goes to everyone who has subscribed to a prefix of ``topic``.
 
         With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
         """
@@ -124,7 +124,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             newest: Whether to keep only the newest unread message per topic and publisher.
             max_delay_s: The subscriber fails if a message is read more than this many seconds late.
             waiting: The subscriber fails if more than this many messages are unread.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -206,7 +206,7 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
 # -- the publisher's machine -------------------------------------------------------------------------------------------
 
 RUN_BYTES: Final = 8
-# A timestamp holds the publisher's random run id, which changes at each restart, and its time in microseconds.
+# A timestamp holds the publisher's run id and the send time in microseconds. The run id changes at each restart.
 _STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")
 
 
@@ -245,7 +245,7 @@ STATES: Final = StateTable(
     ],
 )
 
-# A subscriber may buffer this many bytes for each unread message that its ``waiting`` argument allows.
+# A subscriber may buffer ``waiting * BYTES_PER_WAITING`` bytes, where ``waiting`` is its limit on unread messages.
 BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING
 MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
 # Two clocks that are each accurate to 100 ppm drift apart by at most this many seconds per second.
@@ -268,14 +268,14 @@ class PublisherClock:
         self._seen_at = 0.0
 
     def learn(self, now: float, sent_at: float) -> None:
-        """Update the base delay with a message that has just arrived."""
+        """Update the estimated offset between the publisher's clock and ours, using a new message's timestamp."""
         drifted_s = self._min_offset_s + DRIFT * (now - self._seen_at)
         taken_s = now - sent_at
         self._min_offset_s = drifted_s if drifted_s < taken_s else taken_s
         self._seen_at = now
 
     def delay_s(self, now: float, sent_at: float) -> float:
-        """Return a message's current delay, relative to the fastest message."""
+        """Return the age of a message in seconds, assuming that the fastest delivery so far took no time."""
         return now - sent_at - self._min_offset_s
 
 
@@ -341,7 +341,10 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         return [ReportError(self._too_slow())]
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
-        """Return the frames of ``message``, or of a newer message that replaced it. Raises ``TooSlow`` if stale."""
+        """Return the frames of ``message``. With ``newest``, use the newest message of the same topic instead.
+
+        Raises ``TooSlow`` if the message is more than ``max_delay_s`` late.
+        """
         self._waiting -= 1
         self._oldest_since = now
         if self._newest is not None:
@@ -359,7 +362,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         return []
 
     def check_alive(self) -> None:
-        """Raise ``TooSlow`` if the subscriber has given up."""
+        """Raise ``TooSlow`` if the subscriber has ever fallen too far behind."""
         if self.state is SnailState.DEAD:
             raise self._too_slow()
 

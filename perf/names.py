@@ -2,9 +2,10 @@
 
 Run: ``python perf/names.py --messages 20000``.
 
-A publisher sends 64 B messages to 1 to 1,000 topics in turn, and the subscriber subscribes by name or by wildcard. Both
-nodes share one process, so rely only on the ratios to a single topic. The script also times matching a topic against
-1,000 wildcard patterns.
+A publisher spreads 64-byte messages over 1, 10, 100 or 1,000 topics. The subscriber subscribes by name or by wildcard.
+Both nodes share one process, so the absolute rates mean little. Compare each rate with the rate for one topic.
+
+The script also measures how long it takes to match a topic against 1,000 wildcard patterns.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ async def _rate(home: Path, names: int, how: str, messages: int) -> float:
             for group in ["rooms.*.temp"] if how == "pattern" else groups:
                 await listener.join_group(group)
             receipts = [await publisher.publish(group, bytes(64)) for group in groups]
-            # After these first deliveries, the topics are known and the connections are open.
+            # Warm up: wait for one delivery per topic, so that the measurement excludes the setup.
             for receipt in receipts:
                 await receipt.delivered(30)
             begin = time.perf_counter()

@@ -2,7 +2,7 @@
 
 Run: ``python perf/streams.py``. Two processes use default settings and a Unix socket.
 
-- ``stream/N``: one stream of N-byte items, compared with as many calls of ``agent.send`` of that size.
+- ``stream/N``: one stream of N-byte items, compared with sending each item by ``agent.send``.
 - ``cancel/1``: the time from the requester's ``task.cancel()`` to the handler's ``CancelledError``.
 """
 
@@ -43,7 +43,7 @@ import zmesh
 
 @side
 async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run an agent that streams items, and another that reports when its last request was cancelled."""
+    """Run two agents. One streams items. The other records the time at which each request to it is cancelled."""
     cancelled: list[int] = []
 
     async def items(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
@@ -68,7 +68,7 @@ async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Read a warm-up stream, and then time a second stream from its request to its end."""
+    """Measure how long it takes to request and read a whole stream, after a warm-up."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     async for _ in agent.stream(LISTENING, b"%d" % job.warmup, idle_timeout_s=30):
@@ -118,7 +118,7 @@ CANCEL = "cancel/1"
 
 
 def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the stream, and plain sends as its baseline."""
+    """Yield two benchmarks to compare. One uses ``agent.stream``, and the other uses ``agent.send``."""
     job = partial(Job, count=max(100, int(SIZES[size] * scale)), size=size, warmup=200, loop=loop)
     measure = partial(measure_stream, job("streams.produce"), job("streams.take"))
     yield Contender("zmesh", f"stream,{loop}", measure, loop)

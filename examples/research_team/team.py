@@ -1,4 +1,4 @@
-"""What the agents share: a typed topic for their discussion, an actor that keeps each conversation, and a tool."""
+"""Code that the agents share: a discussion topic, an actor that stores each conversation, and a search tool."""
 
 import os
 from dataclasses import dataclass, field

@@ -17,7 +17,7 @@ Frames = Sequence[bytes]
 Item = TypeVar("Item")
 
 
-# Every message creates a SendMessage or a DeliverItem, and a Struct is much cheaper to create than a NamedTuple.
+# SendMessage and DeliverItem are created for every message, so they use Struct, which is faster than NamedTuple.
 class SendMessage(Struct, frozen=True):
     """An effect that tells the driver to send ``frames`` on the socket named ``socket``."""
 
@@ -70,7 +70,7 @@ class Progress(NamedTuple):
     peer: bytes = b""
 
 
-# While the user is not calling a blocking driver, each socket buffers at most this many bytes of incoming messages.
+# In the blocking API, each socket buffers at most this many incoming bytes while the user's own code runs.
 BACKLOG_BYTES: Final = 32 * 1024 * 1024
 
 
@@ -85,7 +85,7 @@ class PatternMachine(Generic[Item]):
     refused = 0
     # A blocking driver may receive this many small messages in one batch, before it returns an item to the user.
     read_ahead = 1
-    # If true, the user wants only the newest messages, so an overflow is not logged.
+    # If true, the user wants only the newest messages, so dropping messages from a full buffer logs no warning.
     skips_messages = False
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
@@ -97,26 +97,29 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def progress(self, now: float, progress: Progress) -> None:
-        """Handle a report that a large message is still in transit, by postponing the timeouts that it could cause."""
+        """Handle a report that a large message is still in transit. Override this to postpone timeouts."""
 
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
         """Tell the driver which peers of a ROUTER socket to watch for large messages in transit.
 
-        Returns a map from each peer's routing id to whether ``progress`` should be called for that peer now, or None if
-        the socket's peers are never watched.
+        The result maps routing ids to flags. The driver calls ``progress`` only for peers whose flag is true. Return
+        None if this socket's peers never need to be watched.
         """
         return None
 
     def has_unread(self) -> bool:
-        """Whether the machine itself buffers data that the user has not read, such as a Clone client's changed keys."""
+        """Whether the machine's own buffers hold data that the user has not read."""
         return False
 
     def backlog_bytes(self, socket: str) -> float:
-        """Return how many bytes a blocking driver may buffer for this socket between two calls."""
+        """Return how many incoming bytes the blocking API may buffer for this socket while the user's code runs."""
         return BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
-        """Handle a gap before the next message: the driver has dropped messages that exceeded ``backlog_bytes``."""
+        """Handle the loss of incoming messages, which were dropped because the buffer exceeded ``backlog_bytes``.
+
+        The driver calls this just before it delivers the first message after the gap.
+        """
         return ()
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
@@ -132,7 +135,7 @@ class PatternMachine(Generic[Item]):
         return ()
 
     def handle_timeout(self, now: float) -> Iterable[Effect[Item]]:
-        """Handle expired deadlines. The driver has already passed on the messages that arrived before ``now``."""
+        """Handle expired deadlines. The driver first calls ``receive`` for the messages that arrived before ``now``."""
         return ()
 
     def next_deadline(self) -> float | None:

@@ -24,18 +24,17 @@ from zmesh.patterns.machine.settings import endpoints_of, topics_of
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
-# A frame above ``max_frame_bytes`` is normally received, logged and dropped. To protect memory, ZeroMQ disconnects the
-# peer instead if the frame exceeds the limit by this factor, or by ``MAX_EXCESS_BYTES``. This second limit is higher
-# because ZeroMQ never reports why it disconnected.
+# These constants set the frame size above which ZeroMQ disconnects a peer, to protect memory. That size is
+# ``max_frame_bytes * CUT_OFF_FACTOR``, but at most ``max_frame_bytes + MAX_EXCESS_BYTES``. ZeroMQ never reports why it
+# disconnected, so the margin lets zmesh receive most oversized frames, log them and drop them.
 CUT_OFF_FACTOR: Final = 64
 MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 
 # This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to their values.
 Options = Mapping[int, int | bytes]
 
-# These options leave the receive queue unbounded, and ZeroMQ's own (ZMTP) heartbeats disabled. Combining a bounded
-# queue with those heartbeats lets a peer abort the process (libzmq #3937). connections/backlog.py limits the memory
-# instead.
+# A peer can crash the process if a socket has both a bounded receive queue and ZMTP heartbeats (libzmq #3937). These
+# defaults therefore use neither. The code in connections/backlog.py limits the memory of unread messages.
 _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
@@ -58,7 +57,7 @@ _DEFAULT_OPTIONS: Final[Options] = {
 class SocketConfig:
     """How to open a socket. The user's ``options``, such as CURVE keys, override the pattern's ``defaults``.
 
-    Raises ``UsageError`` if ``options`` or ``max_frame_bytes`` has the wrong type.
+    Raises ``ConfigurationError`` if ``options`` or ``max_frame_bytes`` has the wrong type.
     """
 
     kind: int
@@ -96,10 +95,10 @@ class SocketConfig:
         cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
         if self.kind == zmq.ROUTER:
-            # Make a send to a disconnected peer fail, instead of silently dropping the message.
+            # Without this option, ZeroMQ would silently drop messages to a disconnected peer.
             options[zmq.ROUTER_MANDATORY] = 1
         if self.kind in (zmq.SUB, zmq.XSUB):
-            # Remove the send limit, or libzmq would drop the subscriptions that exceed it on a new connection.
+            # A new connection sends all subscriptions at once. With a bounded send queue, libzmq could drop some.
             options[zmq.SNDHWM] = 0
             # Reconnect without backoff, or a subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0

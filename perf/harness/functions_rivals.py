@@ -39,7 +39,7 @@ Call = Callable[[str, int], Awaitable[Any]]  # returns an object with the fields
 
 
 class Summary(msgspec.Struct):
-    """The function's result. FastAPI and gRPC use equivalent pydantic and protobuf classes."""
+    """The result of ``shorten``. FastAPI and gRPC use equivalent pydantic and protobuf classes."""
 
     text: str
     is_cut: bool
@@ -49,7 +49,7 @@ class Summary(msgspec.Struct):
 
 
 async def calls_per_second(calls: list[Call], in_flight: int, milliseconds: int) -> float:
-    """Call from ``in_flight`` tasks for the given time, and return the rate. Each task uses one of ``calls``."""
+    """Return the calls per second of ``in_flight`` concurrent tasks. Each task calls one of ``calls`` in a loop."""
     began = time.monotonic()
     until, start = began + milliseconds / 1000, TEXT[:MAX_CHARS]
 
@@ -78,7 +78,7 @@ async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
 
 
 def _web(module: str) -> Any:
-    """Import a module, preferring the packages that were downloaded with FastAPI to the installed versions."""
+    """Import a module. The directory into which FastAPI was downloaded is searched first."""
     if (directory := str(SERVERS / "fastapi")) not in sys.path:
         sys.path.insert(0, directory)
     return importlib.import_module(module)
@@ -139,8 +139,8 @@ async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
 
 # -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
 
-# NATS carries bytes, so it gets the same fast typed encoding as zmesh: msgspec's MessagePack. A service handles one
-# call at a time, so it needs no task per call. It cannot run functions in threads.
+# NATS carries only bytes, so this benchmark encodes values as zmesh does, with msgspec's MessagePack. A NATS service
+# handles one call at a time, and cannot run functions in threads.
 
 
 class Arguments(msgspec.Struct):

@@ -78,7 +78,7 @@ def handshake_fault(event: int, value: int, *, has_server_key: bool) -> Connecti
         if value == errno.EAGAIN:
             return ConnectionFault.HANDSHAKE_TIMEOUT
         return ConnectionFault.SERVER_KEY if has_server_key else ConnectionFault.HANDSHAKE_CLOSED
-    # libzmq disconnects from a socket of the wrong type without an event for the handshake.
+    # If the peer has the wrong socket type, libzmq reports only a disconnect, and no handshake failure.
     return ConnectionFault.PROTOCOL
 
 
@@ -172,7 +172,10 @@ _monitors: weakref.WeakKeyDictionary[Context, weakref.WeakSet[SocketMonitor]] = 
 
 
 class SocketMonitor:
-    """Reads one socket's connection events. Create it before the socket connects, and close it before the socket."""
+    """Reads one socket's connection events.
+
+    Create the monitor before you connect the socket. Close the monitor before you close the socket.
+    """
 
     def __init__(self, watched: Socket, reader: Socket) -> None:
         self._watched = watched
@@ -186,7 +189,7 @@ class SocketMonitor:
         if len(others) >= int(context.get(zmq.MAX_SOCKETS)) // SOCKETS_PER_MONITOR:
             return None
         try:
-            # Even a zmq.asyncio context must return a blocking socket here.
+            # Ask for a blocking socket explicitly, because the context may be a ``zmq.asyncio`` context.
             reader = context.socket(zmq.PAIR, socket_class=zmq.Socket)
         except zmq.ZMQError:
             return None
@@ -212,7 +215,10 @@ class SocketMonitor:
                 yield frames[1].decode(errors="replace"), event, value
 
     def close(self) -> None:
-        """Stop monitoring before closing the reader, or the next event would block ZeroMQ's I/O thread."""
+        """Stop monitoring, and then close the socket that receives the events.
+
+        The order matters, because an event that has no receiver would block ZeroMQ's I/O thread.
+        """
         # This call fails if the context has been terminated.
         with suppress(zmq.ZMQError):
             self._watched.monitor(None, 0)
@@ -221,9 +227,10 @@ class SocketMonitor:
 
 
 def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatus | None:
-    """Return the status of the endpoint at a monitor event's ``address``, or None without a unique match.
+    """Return the status whose endpoint matches ``address``. Returns None unless exactly one status matches.
 
-    The event may name an IP address where the user gave a host name, so the last resort is to match by port.
+    ``address`` comes from a monitor event, and may contain an IP address instead of the configured host name. If no
+    endpoint matches exactly, only the ports are compared.
     """
     if len(statuses) == 1:
         return statuses[0]

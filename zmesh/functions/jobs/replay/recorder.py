@@ -29,13 +29,13 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
-# This attribute is set on an exception to remember when each job or step first received it. Its value maps scope ids to
-# history positions, which ``Recorder.rewind`` uses.
+# This is the name of an attribute that ``Recorder`` sets on exceptions. The attribute maps each ``Recorder.id`` to the
+# history position at which that job or step first saw the exception.
 SEEN_AT: Final = "__zmesh_seen_at__"
 
 
 class JobOperation:
-    """Something that a job waits for, and whose outcome it records."""
+    """An operation that a job awaits, such as a step or a sleep. Its outcome is recorded in the job's history."""
 
     kind: OperationKind
     # ``Job.steps`` shows the title, and error messages show the label.
@@ -44,18 +44,20 @@ class JobOperation:
     identity: bytes
     # Workers of earlier versions identify the operation by these bytes instead of ``identity``.
     legacy_identity: bytes | None = None
-    # This encodes the arguments without defaults, so a replay recognizes the call after a deploy changes a default.
+    # This encodes only the arguments that the caller passed explicitly. It lets a replay recognize the call even if a
+    # parameter's default value has changed.
     spelling: bytes | None = None
-    # A step with an explicit id has no arguments in ``identity``. This encodes them, to tell such calls apart.
+    # This encodes the arguments of a step that has an explicit id. It distinguishes calls that use the same id.
     fingerprint = b""
-    # These checksums, keyed by argument path, let a divergence message say which argument differs.
+    # These are checksums of the arguments. If a replay passes different arguments, the error can say which ones.
     checksums: Mapping[str, int] = {}
 
     # ``Scope`` sets the following attributes while it runs the operation.
     has_started = False
-    # ``name.text`` is empty until it is known which recorded operation this is, if any.
+    # This names the operation in the job's history. ``name.text`` is empty while a replay is still looking for a
+    # matching history entry.
     name: Name
-    # This assigns names among identical operations. It is None if the history is from before format 6.
+    # This gives distinct names to identical operations. It is None if the history's format is older than version 6.
     namesakes: Namesakes | None = None
     origin = CallOrigin()
     legacy_name: Name | None = None
@@ -116,7 +118,7 @@ class Recorder:
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        # This is the number of the last recorded turn, which may be ahead of ``turn``.
+        # This is the number of the last batch of outcomes in the history. During a replay, it can exceed ``turn``.
         self._last_turn = self.history.end[0]
         # These are the failures that the job's code has received so far.
         self._failures: list[tuple[Position, EntryOutcome]] = []
@@ -146,7 +148,7 @@ class Recorder:
             operation.legacy_name is None or operation.legacy_name.text != operation.alias
         ):
             self._attempt.claim.require_format_5()
-        # Overlapping operations must be replayed in their recorded order, which workers before format 5 cannot do.
+        # Overlapping operations must be replayed in their recorded order. That needs version 5 of the history format.
         if not operation.is_alone:
             self._attempt.claim.require_format_5()
         if operation.is_shared:
@@ -200,14 +202,17 @@ class Recorder:
         return True
 
     def announce(self) -> bool:
-        """Record this step's start in the history of the enclosing job or step. Returns True if this call did so."""
+        """Record this step's start in its parent's history, if necessary. Returns whether an entry was added."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
             return False
         self._parent.note_open(self._step, b"")
         return True
 
     def note_open(self, operation: JobOperation, data: bytes) -> None:
-        """Queue the state needed to resume a running operation. A later attempt gets it as ``operation.opened``."""
+        """Queue a history entry which says that the operation has begun.
+
+        ``data`` is the state needed to resume the operation. A later attempt finds the entry in ``operation.opened``.
+        """
         operation.opened = replace(self.entry(operation, EntryOutcome.OPEN, data), ended=self.position())
         self._journal.add(self.put(operation.opened))
 
@@ -217,7 +222,10 @@ class Recorder:
         self._journal.add_barrier(self.put(replace(entry, ended=position)))
 
     def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
-        """Record an event of the whole job or step, such as a cancellation, and advance the history position to it."""
+        """Record an event that affects the whole job or step, such as a cancellation.
+
+        The new entry becomes the current position in the history.
+        """
         self.note_wakeups()
         mark = self._mark(outcome, began)
         self.turn = self._last_turn
@@ -230,18 +238,21 @@ class Recorder:
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 
     def rewind(self, error: BaseException) -> bool:
-        """Record that the job or step has raised.
+        """Record that the job or step has raised ``error``, and choose the failure at which a retry resumes.
 
-        Returns False if a retry would repeat a step that succeeded, but whose result cannot be stored.
+        The retry resumes at the earliest failure that may have caused ``error``. There are two kinds of candidates:
 
-        A retry reruns the failed operations that may have caused ``error``. An operation qualifies if its exception is
-        in the error's chain of causes, or if nothing has succeeded since it failed. Earlier failures were handled by
-        the code, so they are replayed, and the retry takes the same branches.
+        - failures in the exception chain of ``error``
+        - failures since the last successful operation
+
+        Earlier failures are replayed from the history, so that the retry takes the same branches.
+
+        Returns False if the retry would repeat a successful step. That happens if the step's result cannot be stored.
         """
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
-        # Drop the timers and threads that fired since the last entry, because a retry would not replay them.
+        # Discard the unsaved log of expired timers and finished threads, because a retry would not replay it.
         self.clock.log = None
         if self.has_entries:
             self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
