@@ -59,7 +59,7 @@ class EspressoProxy(_EspressoProxy, BlockingService[None]):
 
 @exported_from("zmesh.patterns")
 class AsyncEspressoProxy(_EspressoProxy, AsyncHandle[None]):
-    """``EspressoProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
+    """The asyncio version of ``EspressoProxy``. It runs until its ``async with`` block exits."""
 
 
 class EspressoMachine(PatternMachine[None]):

@@ -99,7 +99,7 @@ Values = dict[str, dict[str, list[float]]]
 
 
 class System(NamedTuple):
-    """How to start the programs of one system."""
+    """A system under test (zmesh or NATS), with the settings that are needed to start its processes."""
 
     name: str
     directory: Path

@@ -30,9 +30,10 @@ from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh child process.
+    """Run a child process of the zmesh benchmark.
 
-    zmesh is imported only here. In the processes of the other systems, its objects would slow down garbage collection.
+    The import is local, so that the other systems' processes do not load zmesh. The extra objects would slow down their
+    garbage collection.
     """
     from harness import functions_ours
 

@@ -52,7 +52,7 @@ GROUP = "camera.front"
 PICTURE_BYTES = 1280 * 720 * 3
 PICTURES, INTERVAL_S = 150, 1 / 30
 SLOW_S = 0.2
-# A picture starts with its number, which is 0 during the warm-up, and its timestamp.
+# Each picture starts with a sequence number and a timestamp. Warm-up pictures have the number 0.
 HEAD = struct.Struct("<qd")
 FAST, AWAITS, BLOCKS, READS, FROZEN = "fast", "awaits", "blocks", "reads", "frozen"
 CASES = {f"camera/{kind}": kind for kind in (AWAITS, BLOCKS, READS, FROZEN)}

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.node")
 
-# Each object's ``stop()``, and the shutdown code of each lifespan, is cancelled after this time.
+# This is the timeout for each ``stop()`` hook, and for the shutdown code of each lifespan.
 STOP_TIMEOUT_S: Final = 10.0
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
@@ -59,7 +59,7 @@ async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
 
 
 def user_traceback(error: BaseException) -> str:
-    """The traceback of the user's code that caused a failed start; "" if the error has another cause."""
+    """Return the formatted traceback of a startup error, or "" if the user's code did not cause the error."""
     cause = error.__cause__
     if not isinstance(error, UserCodeFailed) or cause is None:
         return ""
@@ -82,7 +82,8 @@ async def _start(
     for lifespan in application.lifespans:
         await stack.enter_async_context(_lifespan_running(lifespan, network, stop))
 
-    # ``start(agent)`` needs its agent, which stays hidden from other nodes until all startup code has finished.
+    # A ``start`` hook can take its agent as an argument, so register those agents early. They stay hidden from other
+    # nodes until all startup code has finished.
     started: dict[int, Agent] = {}
     for position, definition in enumerate(application.definitions):
         if definition.start is not None:
@@ -109,7 +110,10 @@ async def _start(
 async def register(
     network: AgentNetwork, definition: AgentDefinition, before: Callable[[int], None] | None = None
 ) -> Agent:
-    """Register an agent. ``before`` is called with the agent's id first. Raises ``ConfigurationError``."""
+    """Register an agent. Raises ``ConfigurationError``.
+
+    The callback ``before`` receives the agent's id just before the registration.
+    """
     agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
     if before is not None:
         before(agent_id)
@@ -169,7 +173,7 @@ def _takes_one_argument(function: Callable[..., object]) -> bool:
 
 
 async def _stop(definition: AgentDefinition) -> None:
-    """Call an object's ``stop``. A failure is only logged: other objects must still stop, and the node must leave."""
+    """Call an agent's ``stop`` hook. Errors are logged instead of raised, so that the shutdown continues."""
 
     async def call() -> None:
         try:

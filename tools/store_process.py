@@ -40,7 +40,7 @@ _log = logging.getLogger("zmesh.node")
 
 # The child gets this process's import path, so that both use the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
-# This is the shortest interval between two checks whether a store node is needed.
+# The parent waits at least this long before it checks again whether a store node is needed.
 CHECK_S: Final = 1.0
 # This is the longest delay before a failing store node is restarted.
 MAX_BACKOFF_S: Final = 60.0
@@ -66,8 +66,8 @@ class StoreProcess:
     async def run(self, *, is_used: bool) -> None:
         """Keep a store node running whenever it is needed, until cancelled.
 
-        ``is_used`` means that the application will need the Raft store. The machine with the root CA key then starts
-        the store node at once, before user code can block this process.
+        Set ``is_used`` if the application will need the Raft store. If this machine also holds the mesh's certificate
+        authority, the store node starts immediately, before user code can block this process.
         """
         if not await asyncio.to_thread(self._is_reachable):
             return
@@ -91,9 +91,10 @@ class StoreProcess:
                 return
 
     def _is_reachable(self) -> bool:
-        """Whether all other machines can be expected to reach the store node, which listens on ports of its own.
+        """Whether other machines could probably connect to a store node on this machine.
 
-        If the user has fixed or advertised this node's port, a firewall or a NAT probably blocks all other ports.
+        The store node needs additional ports. If the user has configured a fixed port or an advertised address for this
+        node, a firewall or a NAT probably blocks additional ports.
         """
         config = self._network.config
         is_fixed = bool(parse_listen(config.listen)[1] or config.advertise)
@@ -155,7 +156,10 @@ class StoreProcess:
                 self._process.stdin.write(data)
 
     async def close(self) -> int:
-        """Stop the store node, and return its exit code. Call this last: a node that leaves still uses the store."""
+        """Stop the store node, and return its exit code.
+
+        Call this after the parent node has left the mesh, because leaving uses the Raft store.
+        """
         process = self._process
         if process is None:
             return 0
@@ -170,8 +174,8 @@ def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.
 
     This uses ``Popen``, because a subprocess of asyncio would end with the event loop.
     """
-    # Use a socket, because uvloop closes a pipe's descriptor twice, and another thread may have reused the number in
-    # between.
+    # Use a socket instead of a pipe, because uvloop closes a pipe's descriptor twice. The second close could hit a file
+    # that another thread has just opened.
     ours, theirs = socket.socketpair()
     with theirs:
         try:

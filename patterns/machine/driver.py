@@ -1,4 +1,4 @@
-"""The base class of both drivers, which owns the sockets, passes messages to the machine and performs its effects."""
+"""``Driver``: the base class that connects a pattern's state machine to ZeroMQ sockets."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ MAX_RECEIVE_ALL_S: Final = 1.0
 LOG_AGAIN_S: Final = 60.0
 # A timeout error mentions a dropped message as its possible cause only if the drop is this recent.
 RECENT_S: Final = 60.0
-# The driver checks this often for messages in transit and for connection faults.
+# This is the interval between checks for connection faults and for large messages that are still in transit.
 SAMPLE_INTERVAL_S: Final = 0.2
-# The driver also checks the connections before it handles a timeout, unless its last check is more recent than this.
+# Connections are also checked before each timeout is handled. This is the minimum interval between those checks.
 MIN_SAMPLE_INTERVAL_S: Final = 0.05
 CLOSED: Final = "this client or server was closed while the call was in progress"
 
@@ -93,11 +93,11 @@ class Driver(ABC, Generic[Item]):
 
     @abstractmethod
     def _check_open(self) -> None:
-        """Raise ``UsageError``, which says what to do, if the driver is not open."""
+        """Raise ``UsageError`` if the driver is not open."""
 
     @abstractmethod
     def _now(self) -> float:
-        """Return the current time, on the clock that the machine's deadlines use."""
+        """Return the current time, on the clock that the state machine's deadlines use."""
 
     @abstractmethod
     def _watch(self, name: str, socket: Socket) -> None:
@@ -132,7 +132,7 @@ class Driver(ABC, Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
+        """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         self._check_open()
         self.perform(step(self._now(), *arguments, **keywords))
 
@@ -167,7 +167,7 @@ class Driver(ABC, Generic[Item]):
 
     @contextmanager
     def handling(self, item: Item) -> Iterator[None]:
-        """Wrap a call of the user's handler. If the block raises, tell the machine to abandon the item."""
+        """Wrap the call of the user's handler for ``item``. If the handler raises, notify the state machine."""
         try:
             yield
         except BaseException:
@@ -328,7 +328,7 @@ class Driver(ABC, Generic[Item]):
         return message
 
     def _process_all(self) -> None:
-        """Receive waiting messages, report messages in transit, and only then handle expired deadlines."""
+        """Receive waiting messages, check the progress of large transfers, and then handle expired deadlines."""
         for name in list(self._sockets):
             self._read_all(name)
         now = self._now()
@@ -413,7 +413,8 @@ def _forget_after_fork() -> None:
     _open_drivers.clear()
 
 
-# A forked child keeps the parent's sockets alive here, or pyzmq would warn about unclosed sockets.
+# A forked child keeps references to inherited sockets here. If they were garbage collected, pyzmq would warn that they
+# were never closed.
 _inherited: list[object] = []
 _open_drivers: weakref.WeakSet[Driver[Any]] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):

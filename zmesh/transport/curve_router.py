@@ -25,15 +25,16 @@ from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection,
 
 # ZeroMQ silently closes a connection that sends a larger frame.
 MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
-# This is the length of ZeroMQ's send queue per connection. To limit memory, only one large message is queued at a time.
+# This is the maximum length of ZeroMQ's send queue for each connection.
 MAX_UNSENT_MESSAGES: Final = 256
 MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
-LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
+# When the socket closes, it keeps sending queued messages for up to this long.
+LINGER_MS: Final = 200
 # A blocked send polls, because a ROUTER cannot report which of its connections has room again.
 SEND_RETRIES: Final = Backoff(0.001, 0.1)
-# The size of partly received messages is checked every ``SIZE_CHECK_S``. Each check visits all connections, so the
-# interval grows with their number, to limit CPU time.
+# These set the interval between size checks of partly received messages. Each check visits all connections, so each
+# connection lengthens the interval, to limit CPU time.
 SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
 # This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
@@ -53,14 +54,14 @@ class ConnectionListener(Protocol):
         """Report a client that was disconnected because its unfinished message exceeded ``MAX_FRAME_BYTES``."""
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
-        """Handle a message. Its connection may have ended since it was sent."""
+        """Handle a message from a client. The connection may already be closed."""
 
     def disconnected(self, connection: CurveConnection) -> None:
         """Release the resources of a closed connection. This is called only if the client has sent a message."""
 
 
 class CurveConnection:
-    """The connection of one client. Messages that are sent after it has ended are dropped."""
+    """The connection to one client. Sending on a closed connection silently drops the message."""
 
     def __init__(self, router: CurveRouter, routing_id: bytes, first: zmq.Frame) -> None:
         self.user_id = str(first.get("User-Id"))
@@ -122,12 +123,12 @@ class CurveRouter:
     """
 
     def __init__(self, host: str, port: int, secret_key: bytes, listener: ConnectionListener) -> None:
-        """Listen on a port, or on any free one for 0. Raises ``AddressInUse`` or ``ConfigurationError``."""
+        """Start listening. Port 0 selects a free port. Raises ``AddressInUse`` or ``ConfigurationError``."""
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._connections: dict[str, CurveConnection] = {}
-        # This maps the file descriptor of each open TCP connection to its object, or to None until its first message.
+        # These are the open connections, by file descriptor. The value is None until the client sends a message.
         self._descriptors: dict[int, CurveConnection | None] = {}
         # For each descriptor, this is the kernel's count of received bytes when the current message began to arrive.
         self._message_starts: dict[int, int] = {}
@@ -201,7 +202,7 @@ class CurveRouter:
         return tracker
 
     def report_end(self, connection: CurveConnection) -> None:
-        """Notify the listener of a connection's end, after the messages that have already arrived."""
+        """Schedule a call of ``listener.disconnected``. Messages that have already arrived are delivered first."""
         self._ended.append(connection)
         self._read_soon()
 
@@ -234,7 +235,7 @@ class CurveRouter:
             self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
 
     def _read_and_check_sizes(self) -> None:
-        """Read the waiting messages, and then check sizes. Unread messages would look like one large unfinished one."""
+        """Read the waiting messages before ``_check_sizes`` runs, or it would count them as one oversized message."""
         self._read_soon()
         self._size_check = self._loop.call_soon(self._check_sizes)
 
@@ -293,8 +294,8 @@ class CurveRouter:
     def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
         """Register a connection when its first message is read.
 
-        The client may have disconnected while the message was queued. If its file descriptor is closed, or belongs to a
-        newer connection, the connection is marked as ended.
+        The client may already have disconnected. The file descriptor is then closed or reused, and this method returns
+        a connection that has ended.
         """
         self._track()
         connection = CurveConnection(self, routing_id, frame)

@@ -67,17 +67,17 @@ LEAVE_LINGER_MS: Final = 500
 HIGH: Final = int(MessagePriority.HIGH)
 # Record numbers start at 1, so ``AskOutcome(NO_RECORD)`` is a no-op. A link sends it to get an acknowledgement.
 NO_RECORD: Final = 0
-# A busy link switches to larger frames only if its average record is larger than this. A large frame of small records
-# would have so many messages that handling them would block the receiver's event loop.
+# A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
+# frame would contain enough messages to block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
 # A bundle is several payloads in one buffer, which stays allocated while a handler keeps a memoryview of any of them.
 # When this many bundles are pinned like that, the peer is told to send payloads separately.
 MAX_PINNED_BUNDLES: Final = 3
-# Repairs are published frames that are resent to one peer. They are normally dropped if there is no connection. Before
-# the first connection, up to this many are kept, because a topic's first messages reach wildcard subscribers this way.
+# A link queues up to this many repairs (published frames to resend) until it first connects. Wildcard subscribers need
+# this queue, because they receive a topic's first messages as repairs.
 MAX_EARLY_REPAIRS: Final = 16
-# The acknowledgement of these kinds of records is delayed longer than usual. No sender waits for it, and a frame in the
-# opposite direction usually follows soon, which can carry the acknowledgement.
+# Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
+# delay usually lets the acknowledgement piggyback on the next outgoing frame.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
@@ -107,12 +107,12 @@ class LinkOwner(Protocol):
 class Link(FrameOutbox):
     """The two sessions with a peer, one in each direction, and the connection that they share.
 
-    A link is an ``Outbox`` whose flush encodes a frame, and the I/O driver of ``protocol/session.py``. Acknowledgements
-    and credit for the peer are piggybacked on outgoing frames where possible. The sessions outlive the connection:
-    unacknowledged frames are sent again on the next connection.
+    A link collects outgoing records, and ``flush`` sends them as one frame. Where possible, that frame also carries
+    acknowledgements and credit for the peer. After a reconnect, unacknowledged frames are sent again. The protocol's
+    state machines are in ``protocol/session.py``; this class does their I/O.
 
-    Frames also carry two kinds of unnumbered data for topics: ``controls``, which are subscription control messages,
-    and ``repairs``, which are published frames that this peer has missed.
+    Frames also carry publish/subscribe data that has no record numbers. ``controls`` are control messages about
+    subscriptions. ``repairs`` are published frames that the peer has missed.
     """
 
     __slots__ = (
@@ -232,8 +232,8 @@ class Link(FrameOutbox):
                 self.commit_frame(count, len(data) + sum(sizes), parts)
                 return
             data = self.encode_frame(first, record_groups)
-            # If senders have filled this frame with large records, allow a larger frame next time. Requests and answers
-            # are excluded: with small frames, the peer handles one frame while this node fills the next.
+            # If this frame is full of large records, allow a larger frame next time. Keep frames of requests and
+            # replies small, so that the peer can handle one frame while this node fills the next.
             if (
                 self.budget <= 0
                 and len(data) > count * BURST_RECORD_BYTES
@@ -310,9 +310,8 @@ class Link(FrameOutbox):
     def wake_senders(self) -> None:
         """Wake the waiting senders whose messages now fit into the credit and the congestion window.
 
-        Woken senders run only in the next tick of the event loop, so a new sender could overtake them. Where order
-        matters, ``budget`` (the bytes that may be appended without waiting) is therefore kept at 0 until then. New
-        senders have to wait, and are woken afterwards.
+        Woken senders do not run until the next tick of the event loop. If message order matters, new senders must not
+        overtake them. This method then sets ``budget`` to 0 for that tick, which makes new senders wait.
         """
         waiters = self.waiters
         if not waiters.length or self.is_waking:
@@ -433,11 +432,10 @@ class Link(FrameOutbox):
         self._send_repair_frame(batch, size)
 
     def _send_repair_frame(self, repairs: list[bytes], size: int) -> None:
-        """Retransmit topic frames to the peer, and count them in the congestion window.
+        """Retransmit published frames to the peer, and count them in the congestion window.
 
-        These retransmissions have no record numbers, so the peer does not acknowledge them. To free their space in the
-        window, the link sends a no-op record from time to time. Its acknowledgement covers the retransmissions before
-        it.
+        The peer does not acknowledge these frames, because they have no record numbers. So the link occasionally sends
+        a no-op record after them. When that record is acknowledged, the frames' space in the window is freed.
         """
         if not self.connection.send((self.encode_frame(0, [], 0, repairs),)) or self.transport.is_local:
             return
@@ -468,7 +466,7 @@ class Link(FrameOutbox):
         self.schedule_flush()
 
     def add_repair(self, topic_frame: bytes) -> None:
-        """Send a published frame again, to this peer alone, with the next frame."""
+        """Queue a published frame for retransmission to this peer only."""
         self.repairs.append(topic_frame)
         self.schedule_flush()
 
@@ -477,7 +475,7 @@ class Link(FrameOutbox):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
-        """Process a frame of this peer's session, and send the answers of handlers that return at once.
+        """Process a frame from the peer. If handlers reply without suspending, send their replies too.
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
@@ -494,7 +492,8 @@ class Link(FrameOutbox):
             if concerns_us and frame.flags & FLAG_REWIND:
                 self._receive_ack(now, frame.ack, frame.limit, True, frame.timestamp)
                 if self.closed is not None:
-                    return True  # The peer will resend this frame's records to the next link.
+                    # ``_receive_ack`` has replaced this link. The peer will resend these records to the new link.
+                    return True
         elif (
             record_groups[0].kind is REPLY
             and concerns_us
@@ -506,7 +505,7 @@ class Link(FrameOutbox):
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
             return True
-        # Pretend that a flush is scheduled, so that handlers that send do not schedule one. ``settle`` flushes below.
+        # ``settle`` flushes below. Set this flag so that handlers do not schedule a redundant flush when they send.
         self._flush_scheduled = True
         try:
             if is_plain:
@@ -537,8 +536,8 @@ class Link(FrameOutbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        # A frame without records announces which optional formats the peer accepts. Use them only if the peer already
-        # knows this session. Otherwise, the peer could restart as an older version and get frames that it cannot read.
+        # A frame without records announces which optional formats the peer accepts. Trust the announcement only if it
+        # is addressed to this session. Otherwise, our frames could reach a peer that has restarted with an older zmesh.
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             if (frame.bundle is not None) != self._large.peer_takes_bundles:
@@ -552,16 +551,16 @@ class Link(FrameOutbox):
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
-                # Handlers hold memoryviews that keep too many multi-payload buffers (bundles) allocated. Send a frame
-                # without records, which tells the peer to send its payloads separately.
+                # Handlers are keeping too many bundles (buffers with several payloads) in memory. Tell the peer to stop
+                # sending bundles. Any frame without records carries that setting.
                 self._send_bare(0)
         if frame.controls is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
         sending = self.sending
-        # ``measured`` has the frames whose delivery time is being measured. If there are any, this acknowledgement may
-        # resize the congestion window. Count them now, because ``sending.receive`` removes the acknowledged frames.
+        # The congestion window can change only if some frames are being timed. Count those frames now, before
+        # ``sending.receive`` removes the acknowledged ones.
         measured = len(self._congestion.measured)
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
@@ -590,10 +589,11 @@ class Link(FrameOutbox):
         was_given_up = bool(self.inbound.number) and not self.inbound.is_over
         if self.inbound.number:
             # Cancel the handlers of the old session's requests. The new session reuses request numbers, so the peer
-            # would match their answers with the wrong requests.
+            # could mistake a late reply for the reply to a new request.
             self._dispatcher.mailboxes.handlers.requester_lost(self)
         self.inbound = InboundSession(remote_session, self._table, self.node_id)
-        # The peer's session numbers start at its incarnation, so a new session also reveals a newer incarnation.
+        # A node numbers its sessions upward from its incarnation. The session number can therefore stand in for the
+        # peer's incarnation.
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._begin_peer_session()
         if was_given_up:
@@ -602,7 +602,7 @@ class Link(FrameOutbox):
             self._table.report_renewed(self.node_id)
 
     def _begin_peer_session(self) -> None:
-        """Create a new ``Origin``, so that the ids of messages received from now on name the peer's current session."""
+        """Start using the peer's current session number in the ids of received messages."""
         self.answers.set_peer_session(self.inbound.number)
         prefix = f"{self.node_id}:{self.inbound.number:x}:{self._runtime.node_id}:"
         self.origin = Origin(self.node_id, prefix, clock=self._clock)
@@ -674,7 +674,7 @@ class Link(FrameOutbox):
         self.append_control(AskOutcome(number))
 
     async def handled(self, number: int) -> None:
-        """Wait until a handler has returned. Raises ``MessageFailed``, and ``PeerLost`` if the session ends first."""
+        """Wait until the peer has handled the record. Raises ``MessageFailed`` or ``PeerLost``."""
         await self._dispatcher.delivery_status.handled(self, number)
 
     async def flush_control_messages(self) -> None:
@@ -714,7 +714,7 @@ class Link(FrameOutbox):
 
     @property
     def owes_acknowledgement(self) -> bool:
-        """Whether received records cannot be acknowledged yet, because the first connection is still to be made."""
+        """Whether an acknowledgement is waiting for this link's first connection to the peer."""
         if self.closed is not None or self.received_below <= 1 or self.is_reachable or self.connection.is_reconnecting:
             return False
         return self.transport.is_open or self.inbound.state.ack_at is not None
@@ -777,9 +777,9 @@ class Link(FrameOutbox):
 
 
 def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup]]:
-    """The record groups that the peer has not acknowledged, each with the number of its first record.
+    """Yield (number of its first record, record group) for each record group that the peer has not acknowledged.
 
-    For a chunked message, only the last chunk is listed, because that chunk's number identifies the message.
+    For a chunked message, only the last chunk is yielded, because that chunk's number identifies the message.
     """
     number = link.sending.acked
     for frame in link.sending.held:
@@ -873,12 +873,12 @@ class InboundSession:
         held = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
-            # In a large frame, compute the credit per record separately for each record group. With the average of the
-            # whole frame, large messages would be charged too little.
+            # In a large frame, record sizes can vary widely. Charge each record the average size of its own group,
+            # because the frame's average would be too low for large messages.
             if is_large:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # The records' age is subtracted from their TTL. It is the frame's delay at the sender, plus the time spent
-            # here on earlier record groups. Answers have no TTL: they reuse ``ttl_ms`` to report their agent's load.
+            # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
+            # never expire, because their ``ttl_ms`` field carries the agent's load instead of a TTL.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
@@ -915,10 +915,10 @@ class InboundSession:
             self._pinned_bundles.append(weakref.ref(attachment.obj))
 
     def takes_bundles(self) -> bool:
-        """Whether the peer may send bundles, which are several payloads in one buffer.
+        """Whether the peer may send bundles. A bundle is one buffer with several payloads.
 
-        A handler's memoryview of one payload keeps the whole buffer allocated, so this is False while too many are
-        kept.
+        A handler that keeps a memoryview of one payload pins the whole bundle in memory. This method returns False
+        while too many bundles are pinned.
         """
         if self._pinned_bundles:
             self._pinned_bundles = [memory for memory in self._pinned_bundles if memory() is not None]
@@ -934,7 +934,7 @@ class InboundSession:
         )
 
     def is_in_time(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
-        """Subtract the age from the records' ttl. Returns False, and records the loss, if they have expired."""
+        """Subtract ``age_ms`` from the records' TTL. If they have expired, report them as lost and return False."""
         if not record_group.ttl_ms or record_group.ttl_ms > age_ms:
             record_group.ttl_ms = max(0, record_group.ttl_ms - age_ms)
             return True
@@ -972,7 +972,7 @@ class InboundSession:
     def _deliver_part(
         self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
     ) -> int:
-        """Add a chunk, and deliver the message if it is complete. Returns the bytes of credit still used."""
+        """Add a chunk, and deliver the message if it is complete. Returns the change in held credit, in bytes."""
         record_group = frame.record_groups[0]
         total, offset = record_group.part or (0, 0)
         payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
@@ -981,8 +981,8 @@ class InboundSession:
         if not isinstance(payload, bytes) and not self._wants_views(record_group):
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
-        # The credit of earlier chunks was returned when they arrived, but the whole message must hold credit until it
-        # is handled. Charge those chunks again now, because the recipient may release the credit during the delivery.
+        # The whole message must hold credit until it is handled, but its earlier chunks have already returned theirs.
+        # Take that credit back. Do so before the delivery, because the recipient may release the credit immediately.
         earlier_bytes = max(0, len(payload) - credit_bytes)
         if earlier_bytes:
             self.state.consumed(self._runtime.clock(), -earlier_bytes)
@@ -992,7 +992,7 @@ class InboundSession:
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
-    """The frame's record groups, urgent messages first, and the number each record group begins with."""
+    """Return (record group, number of its first record) pairs for the frame, with urgent messages first."""
     numbered: list[tuple[RecordGroup, int]] = []
     number = frame.first
     urgent = 0

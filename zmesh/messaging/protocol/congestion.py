@@ -16,9 +16,9 @@ from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
-# The window is sized so that data queues on the path for two round trips, clamped to these bounds. A short queue keeps
-# the path busy while either process is preempted, but a long queue delays urgent messages. With a target of two round
-# trips, the window grows faster than TCP's own window, and so does not hold back TCP's slow start.
+# These are the bounds of the target queueing delay. Some queueing keeps the path busy while a process is preempted, but
+# too much delays urgent messages. Within the bounds, the target is two round trips, which lets the congestion window
+# grow faster than TCP's slow start.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
@@ -39,14 +39,15 @@ MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES
 MEASURED_BYTES: Final = 8 * KIB
 # This is the resolution of the timestamps in frames.
 TIMESTAMP_STEP_S: Final = 0.001
-OVERLOAD_FACTOR: Final = 1.5  # If the queue exceeds its target by this factor, earlier estimates are discarded.
+# If the queueing delay exceeds its target by this factor, earlier window estimates are discarded.
+OVERLOAD_FACTOR: Final = 1.5
 # A window estimate is remembered for at least this long, and at most twice as long.
 MEMORY_S: Final = 2.0
 # If a queueing delay lasts this long, the window shrinks until the queue has drained. The delay of the empty path is
 # then measured again, which costs one round trip.
 BASE_S: Final = 20.0
-# A peer counts as stalled after this long without an acknowledgement. A slow path is not mistaken for a stall, because
-# even 64 kbit/s deliver the first chunk in this time.
+# A peer counts as stalled after this long without an acknowledgement. That is enough time for even a 64 kbit/s path to
+# deliver its first chunk.
 STALL_S: Final = 1.0
 # This replaces ``STALL_S`` if frames have recently queued up on the path, because a queue delays acknowledgements.
 QUEUED_STALL_S: Final = 3.0
@@ -64,8 +65,8 @@ class _SentFrame(Struct, gc=False):
     # This is the sequence number of the frame's last record, plus 1.
     end: int
     sent_at: float
-    # These fields describe the unacknowledged frames when this frame was sent: their total size (including this frame),
-    # and the send time and size of the oldest.
+    # The remaining fields are a snapshot from when this frame was sent. ``in_flight_bytes`` includes this frame.
+    # ``oldest_at`` and ``oldest_bytes`` are the send time and size of the oldest unacknowledged frame.
     in_flight_bytes: int
     oldest_at: float
     oldest_bytes: int
@@ -74,16 +75,15 @@ class _SentFrame(Struct, gc=False):
 class CongestionWindow:
     """Estimates a path's bandwidth and round-trip time from acknowledgements, and limits the bytes in flight.
 
-    The window is the bandwidth times the sum of the shortest round trip and a short queue, much as in BBR (Cardwell et
-    al., 2016). Each acknowledgement gives a lower bound of the bandwidth, so the largest recent estimate is used. On a
-    fast path the window soon exceeds the receiver's credit, and has no effect.
+    The window is ``bandwidth * (minimum round-trip time + target queueing delay)``, much as in BBR (Cardwell et al.,
+    2016). Each acknowledgement gives a lower bound of the bandwidth, so the largest recent estimate is used. On a fast
+    path the window soon exceeds the receiver's credit, and has no effect.
 
-    The queue is measured in one direction, with the peer's timestamps, as in LEDBAT (RFC 6817). Round trips alone could
-    not tell a queue on the return path from an outbound queue, and a burst of delayed acknowledgements would look like
-    a fast path.
+    Queueing delay is measured one way, with the peer's timestamps, as in LEDBAT (RFC 6817). Round-trip times alone
+    would not show which direction is congested.
 
-    If the peer stops acknowledging, the window becomes unlimited, unless the path is known to be slow. A program can
-    then send as much as the receiver's credit allows, and is not blocked by a short outage.
+    If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders. Credit
+    still limits them. A path that is known to be slow keeps its window.
     """
 
     __slots__ = (
@@ -117,8 +117,8 @@ class CongestionWindow:
         self._restart()
 
     def _forget_path(self) -> None:
-        # The link times a frame, by calling ``sent``, only if at least this many bytes are in flight. The threshold
-        # starts at 0, so that the first frames of a connection measure its round-trip time.
+        # A frame is timed only if at least this many bytes are in flight. The threshold starts at 0, so that a new
+        # connection's round-trip time is measured immediately.
         self.measured_from_bytes = 0
         # This is the minimum round-trip time, which is assumed to include no queueing delay.
         self._base_s = inf
@@ -127,9 +127,8 @@ class CongestionWindow:
         self._draining_since = inf
         # This is the one-way delay without a queue, plus the offset between the two clocks.
         self._one_way_base_s = inf
-        # This is the smallest number of bytes in flight at any measurement. The time to transmit that many bytes is
-        # part of the minimum delays above, and does not show up as queueing. So the bandwidth estimate subtracts these
-        # bytes.
+        # This is the smallest number of bytes in flight that was measured. The minimum delays above already include the
+        # time to send that many bytes, so ``_measure`` excludes those bytes when it times a burst.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
@@ -137,7 +136,7 @@ class CongestionWindow:
         self._recent_bytes = 0
         self._earlier_bytes = 0
         self._period_ends_at: float | None = None
-        # This is when the window was reduced to its minimum to drain the path's queue. It is infinity otherwise.
+        # This is when the window was shrunk to drain the path's queue, or infinity if no draining is in progress.
         self._draining_since = inf
         # This is when frames began to queue up on the path.
         self._queued_since: float | None = None
@@ -146,12 +145,12 @@ class CongestionWindow:
     def _resize(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self.chunk_bytes = min(max(window_bytes // CHUNKS_PER_WINDOW, MIN_CHUNK_BYTES), ATTACHMENT_BYTES)
-        # A payload, or the rest of one, up to this size is sent in one piece.
+        # ``whole_bytes`` is the largest payload that is sent without further splitting.
         is_fast = self.chunk_bytes == ATTACHMENT_BYTES
         self.whole_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
 
     def connected(self, now: float, *, is_local: bool) -> None:
-        """Record a new connection, perhaps over another path. All frames in flight are sent again now."""
+        """Restart the delay measurements for a new connection, which may use a different network path."""
         if self._base_s < inf:
             # Do not time retransmitted frames, because their acknowledgement could belong to either copy.
             self._valid_from = now
@@ -171,16 +170,13 @@ class CongestionWindow:
             self._restart()
 
     def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
-        """Start timing a frame whose record numbers are below ``end``.
-
-        ``oldest_*`` describe the oldest unacked frame.
-        """
+        """Start timing a frame that was just sent. ``_SentFrame`` documents the arguments."""
         if not self.measured:
             self._progress_at = now
         self.measured.append(_SentFrame(end, now, in_flight_bytes, oldest_at, oldest_bytes))
 
     def acknowledged(self, now: float, ack: int, peer_time: float) -> None:
-        """Record that the peer has acknowledged more records: all below ``ack``, at ``peer_time`` by its own clock."""
+        """Process an acknowledgement of all records below ``ack``. ``peer_time`` is the peer's timestamp on it."""
         self._progress_at = now
         measured = self.measured
         if self._mode is _Mode.STALLED:
@@ -249,7 +245,10 @@ class CongestionWindow:
             self._resize(window_bytes)
 
     def handle_timeout(self, now: float) -> bool:
-        """Notice a stalled peer, or forget the measurements of an idle link. Returns whether either has happened."""
+        """Remove the limit if the peer has stalled, or reset the window if the link is idle.
+
+        Returns whether either has happened.
+        """
         due = self.next_deadline()
         if due is None or now < due:
             return False

@@ -25,8 +25,8 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# A gate is a counter in the store that detects concurrent claims (see ``KeyLimiter``). The first hexadecimal digits of
-# a concurrency key select its gate. There are only 256 gates, so none ever needs to be deleted.
+# Concurrency keys are hexadecimal hashes. This many leading digits select a key's *gate*, a counter in the store that
+# detects concurrent claims (see ``KeyLimiter``). Two digits give only 256 gates, so gates need no cleanup.
 GATE_DIGITS: Final = 2
 # If a job's concurrency key takes longer than this to compute, later jobs are queued without waiting for it.
 SLOW_KEY_S: Final = 1.0
@@ -57,8 +57,8 @@ class _KeyGroup:
         # These jobs count toward the key's limit. Each has a reference count: one if its stored record names the key,
         # plus one for each of its attempts that is still running.
         self.holders = Counter[str]()
-        # ``waiting`` has the unclaimed jobs in start order. The first of them, as many as the limit has room for, are
-        # also in ``admitted`` and in the ready queue.
+        # ``waiting`` has the unclaimed jobs in start order. If the key has N free slots, the first N jobs are also in
+        # ``admitted`` and in the ready queue.
         self.waiting: list[_FreeJob] = []
         self.admitted: dict[str, _FreeJob] = {}
 
@@ -89,11 +89,11 @@ class KeyLimiter:
         self._stalls = _StalledKeys(store)
         self._wakeup = asyncio.Event()
 
-        # All of these dictionaries are indexed by job id.
-        # Each computed key is stored as (uid, key), because a later job can reuse the id.
+        # The following dictionaries are indexed by job id.
+        # ``_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
         self._keys: dict[str, tuple[str, str]] = {}
-        # ``_held_keys`` has the concurrency key in each job's record. ``_holds`` has the store keys that mark the job's
-        # running attempts.
+        # ``_held_keys`` has the concurrency key that each job currently holds. Each running attempt also writes a
+        # marker to the store, and ``_holds`` lists those markers.
         self._held_keys: dict[str, str] = {}
         self._holds: dict[str, dict[str, None]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
@@ -123,7 +123,7 @@ class KeyLimiter:
             self._keys.pop(job_id, None)
 
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
-        """Put an unclaimed job into the ready queue, as soon as its concurrency key is below the limit."""
+        """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_gate(self, entry: KeyValue) -> None:
@@ -147,9 +147,10 @@ class KeyLimiter:
     # -- offering ------------------------------------------------------------------------------------------------------
 
     def terms_of(self, job_id: str) -> tuple[str, int]:
-        """Return a ready job's concurrency key, and the condition for claiming the job.
+        """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
 
-        The claim succeeds only while the key's counter in the store is below the returned number. 0 means no condition.
+        Each claim increments a counter in the store. A worker can claim this job only while that counter is below
+        ``bound``. A bound of 0 disables the check.
         """
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
         if not key or job_id in self._held_keys:
@@ -245,9 +246,9 @@ class KeyLimiter:
             self._stalls.close()
 
     async def _read_keys(self) -> None:
-        """Read the arguments of a batch of jobs, and compute their keys.
+        """Read the arguments of a batch of jobs, and compute the jobs' concurrency keys.
 
-        Callers cannot compute the keys, because they may not have the current version of the function's code.
+        The process that spawns a job cannot compute the key, because that process might lack the current code.
         """
         jobs = list(islice(self._unread.values(), MAX_TXN_OPERATIONS))
         reads = tuple(Get(self._store.keys.data_by_uid(job.uid) + JOB_ARGUMENTS) for job in jobs)

@@ -27,11 +27,12 @@ SCALARS: Final = (str, bytes, int, float, bool, type(None))
 
 
 class FilledDefaults(msgspec.Struct, array_like=True):
-    """What decoding has added to the arguments that the caller sent."""
+    """The default values that were filled in when a job's arguments were decoded."""
 
     # These are the default values of the parameters that the caller left out.
     omitted: dict[str, bytes] = {}
-    # This encodes all arguments. It is set only if ``omitted`` is not enough, as for defaults inside a dataclass.
+    # This is an encoding of all arguments. It is set only if ``omitted`` cannot represent some default, such as the
+    # default of a dataclass field.
     whole: bytes = b""
     # Only the arguments with these names are restored from ``whole``.
     completed: list[str] = []
@@ -106,8 +107,7 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         # strings and bytes that the caller sent, instead of storing them twice.
         stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
         with suppress(Mismatch, InvalidArguments, TypeError):
-            # ``record_arguments`` omits a value that is the parameter's default object, so pass copies to get it
-            # stored.
+            # Pass copies, because ``record_arguments`` skips any value that is the same object as its default.
             whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
             signature.restore_arguments(whole)
             completion.whole = whole
@@ -120,7 +120,7 @@ def _is_large_scalar(value: Any) -> bool:
 
 
 def _untyped(value: object) -> bytes | None:
-    """Encode a value for decoding without its annotation. Returns None if that is impossible, as for a dataclass."""
+    """Encode a value, or return None if decoding it would need a type annotation (a dataclass does, for example)."""
     reader = reader_of(Any)
     # Comparing NumPy arrays with ``==`` below raises ``ValueError``.
     with suppress(Mismatch, ValueError):

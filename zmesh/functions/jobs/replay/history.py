@@ -1,4 +1,4 @@
-"""The stored entries of a job's history, and what a replay expects from them (docs/spec/15-jobs.md). No I/O."""
+"""Defines the entries of a job's history, and computes their replay order (docs/spec/15-jobs.md)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ MAX_LABEL_CHARS: Final = 100
 # This is the ``Entry.data`` of an operation that was abandoned after its job was cancelled.
 BY_CANCEL: Final = b"cancelled"
 
-# This is a point in the history of a job or step: the number of the last turn (a batch of outcomes), and the time in
-# microseconds.
+# A position in a history is (batch number, time in microseconds). A batch is a set of operation outcomes that are
+# stored and delivered together.
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
@@ -75,7 +75,7 @@ FAILURES: Final = (EntryOutcome.ERROR, EntryOutcome.UNSTORABLE, EntryOutcome.ABA
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """One record in a job's history. Storage formats 3 and 4 record only results, with the first two fields."""
+    """One record in a job's history. Entries in the older storage formats 3 and 4 have only ``step`` and ``data``."""
 
     step: JobStep
     data: bytes
@@ -83,19 +83,20 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # The name is a hash of ``digest`` and ``occurrence``, so it is the same in every attempt.
     name: str = ""
     tries: int = 0
-    # This is the name that storage format 4 gives the operation. Store keys use it, so older workers find the result.
+    # This is the operation's name in storage format 4. Results are stored under this name, so that workers with an
+    # older zmesh can find them.
     alias: str = ""
-    # The scope is "" for the job's body. For a nested operation, it is the ``scope_id`` of the enclosing step.
+    # If the operation runs inside a step, this is that step's ``scope_id``. Otherwise it is empty.
     scope: str = ""
     # Error messages use this label. For a step, it is the function's qualified name.
     label: str = ""
     began: Position = START
     ended: Position = START
-    # This hashes the arguments as the code passed them, without defaults. If a deploy changes a default or renames a
-    # parameter, ``digest`` changes, and a replay finds the entry by this hash instead.
+    # This is a hash of the explicitly passed arguments, without defaults. A replay falls back on this hash if
+    # ``digest`` no longer matches, for example because a deploy has changed a default or renamed a parameter.
     spelling: bytes = b""
-    # This hashes what identifies the operation, such as a step's function and arguments. In storage format 5, it is
-    # empty if ``spelling`` is empty.
+    # This hash identifies the operation. For a step, it covers the function and the arguments. Storage format 5 stores
+    # this hash only for entries that have a ``spelling``.
     digest: bytes = b""
     # This records the iteration order of the sets in the result.
     set_orders: bytes = b""
@@ -104,24 +105,24 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # Identical operations are numbered 1, 2, 3 and so on. Entries from before format 6 have 0.
     occurrence: int = 0
     origin: CallOrigin = CallOrigin()
-    # These checksums of the arguments let a divergence message say which argument differs.
+    # These are checksums of the arguments. If a replayed call differs, they show which argument has changed.
     checksums: tuple[int, ...] = ()
 
     @property
     def is_listed(self) -> bool:
-        """Whether ``Job.steps`` lists the entry: a step or a question that has a result, or a sleep that has begun."""
+        """Whether ``Job.steps`` lists the entry. A sleep is listed once it begins; other operations need a result."""
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
 
     @property
     def needs_format_5(self) -> bool:
-        """Whether this entry is a failure or another event that workers before storage format 5 would not replay."""
+        """Whether a worker must support storage format 5 to replay this entry."""
         return self.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
 
     @property
     def needs_format_6(self) -> bool:
-        """Whether this entry has data that a replay needs, but that workers of storage format 5 would ignore."""
+        """Whether a worker must support storage format 6 to replay this entry."""
         return bool(self.changes) or self.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
     @property
@@ -141,9 +142,10 @@ decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def wrap_reference(write: Put, reference: bytes) -> bytes:
-    """Return the value to store in place of a large value that was split into chunks.
+    """Return what to store in place of a large value that was split into chunks. ``reference`` points to the chunks.
 
-    A history entry keeps its ``JobStep`` next to the reference, so any version can list it without reading the chunks.
+    For a history entry, the result also includes the ``JobStep``. Any version of zmesh can then list the job's steps
+    without reading chunks.
     """
     if data_name(write.key).startswith((JOB_STEP, JOB_EVENT)):
         return encode_entry((decode_entry(write.value).step, reference))
@@ -188,33 +190,33 @@ class ReplayEvent(NamedTuple):
 
 
 class ScopeHistory:
-    """What the earlier runs of one job or step have recorded, and this run has not replayed yet.
+    """The history entries of one job or step that have not been replayed yet.
 
-    ``events`` is the order that the replay follows. An entry without an event is *unordered*: it is delivered whenever
-    the code asks for it. Entries are unordered where the code may take a different path than before. That is the case
-    after a failure that is being retried, and after a divergence that an operator has accepted.
+    ``events`` gives the order of the replay. An entry without an event is *unordered*: it is delivered whenever the job
+    asks for it. A retry or ``Job.unblock`` makes some entries unordered, because the job may now take a different path.
 
-    ``required`` has the entries that the code must replay before it may start a new operation. Otherwise, a step that
-    looks new could be a recorded step under another name, and would run twice.
+    The job must replay all entries in ``required`` before it starts a new operation. Without this rule, a step that was
+    renamed would look new, and would run twice.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
-        # ``end`` is where the history ends. ``progress`` is where its last successful step, question or spawn began.
+        # ``end`` is where the history ends. ``progress`` is where the last successful operation with side effects
+        # began.
         self.end = START
         self.progress = START
-        # This is None if the job was not cancelled, or has been retried since.
+        # This is where the job was cancelled, if it was. A retry of the job resets this to None.
         self.cancelled_at: Position | None = None
         # This is true if an operator let the job continue with code that does not match its history.
         self.is_unblocked = False
-        # This is false if the history has entries in storage format 5, which do not say which task made the call.
+        # This is true if the history says which task made each call. Storage format 5 does not record that.
         self.has_origins = True
-        # This groups identical calls by their ``Entry.digest``. For each call, it has the recorded name and caller.
+        # This maps an ``Entry.digest`` to all recorded calls with that digest, and says which task made each call.
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
         # This maps an operation's name in storage format 4 to its current name. ``_aliases`` is the reverse.
         self.alias_owners: dict[str, str] = {}
-        # This maps the hash of a call as written, without defaults, to the full hashes that were recorded with it.
+        # This maps each ``Entry.spelling`` to the ``Entry.digest`` values of the entries with that spelling.
         self._digests: dict[bytes, set[bytes]] = {}
         self._results: dict[str, Entry] = {}
         self._failures: dict[Try, Entry] = {}
@@ -239,8 +241,8 @@ class ScopeHistory:
         for entry in entries:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
-                # Drop the operation's saved state, so that a retried job gives a question a new deadline and a step
-                # all of its tries. Only a sleep keeps its deadline.
+                # The job is being retried, so drop the failed operation's saved state. This resets the operation's
+                # deadline and retry count. Sleeps keep their original deadline.
                 if entry.step.kind != OperationKind.SLEEP:
                     self._open.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
@@ -289,8 +291,8 @@ class ScopeHistory:
             self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
-        # Do not make the replay wait for an unfinished sleep. If a deploy has changed the duration, the code starts a
-        # sleep with a different name, and never the recorded one.
+        # Do not wait for the job to repeat an unfinished sleep. A deploy may have changed the sleep's duration, and
+        # then the new sleep would never match this entry.
         if not has_effects and entry.outcome is EntryOutcome.OPEN:
             return []
         if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
@@ -307,14 +309,18 @@ class ScopeHistory:
         return events
 
     def find(self, of_try: Try) -> Entry | None:
-        """The recorded failure of this try, or otherwise the result of any try of the operation."""
+        """Return the recorded failure of this try. If there is none, return the operation's result, if any."""
         return self._failures.get(of_try) or self._results.get(of_try[0])
 
     def find_open(self, of_try: Try) -> Entry | None:
         return self._open.get(of_try)
 
     def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
-        """Return the digest under which a call was recorded, which differs from ``digest`` if its defaults changed."""
+        """Return the digest to use for looking up a call in the history.
+
+        This is normally ``digest``. If a deploy has changed a default argument, the old digest is found by
+        ``spelling``, a hash that ignores defaults.
+        """
         recorded = self._digests.get(spelling)
         return digest if recorded is None or digest in recorded else min(recorded)
 
@@ -333,12 +339,12 @@ class ScopeHistory:
         self._ordered.discard(entry.of_try)
 
     def add_late(self, result: Entry) -> None:
-        """Keep the result of a step that the code has stopped waiting for, so that its next try can reuse it."""
+        """Keep a step result that arrived after the job had stopped waiting. A retry of the step can reuse it."""
         self._results[result.name] = result
         self._late.add(result.of_try)
 
     def is_late(self, entry: Entry) -> bool:
-        """Whether this is a result that the code has not seen, because it had just abandoned the step."""
+        """Whether ``entry`` is a step result that arrived after the job had stopped waiting for the step."""
         return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late
 
     def consume(self, entry: Entry) -> None:
@@ -352,11 +358,15 @@ class ScopeHistory:
 
 
 def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
-    """Return the replay events for the expired timers and finished threads that ``entry`` records.
+    """Return the replay events for the wakeups (expired timers and finished threads) that ``entry`` records.
 
-    ``actions`` are the positions at which the code began or abandoned an operation. ``cut`` is the position from which
-    a retried or unblocked job no longer follows its history. Wakeups after the last action before ``cut`` are dropped,
-    because one of them may be the timeout that caused the failure.
+    A retried job must not replay the timeout that made it fail. So a wakeup is kept only if one of the ``actions`` lies
+    between the wakeup and ``cut``.
+
+    Args:
+        entry: A history entry of kind ``WAKEUPS``.
+        actions: The positions at which the job began or abandoned an operation.
+        cut: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
     for group in decode_wakeups(entry.data):
@@ -367,7 +377,11 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
 
 
 def settled_children(entries: Sequence[Entry]) -> set[str]:
-    """Return the child jobs ("FUNCTION/ID") whose failure the job has handled, or that a completed step spawned."""
+    """Return the child jobs that a replay will not wait for, each as "FUNCTION/ID".
+
+    A child is included if the parent job has handled the child's failure, or if the step that spawned the child has
+    completed.
+    """
     by_scope: dict[str, list[Entry]] = {}
     for entry in entries:
         by_scope.setdefault(entry.scope, []).append(entry)
@@ -385,9 +399,9 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
 
 
 class _Cuts:
-    """Finds the parts of a history whose order a replay need not follow after a retry or ``Job.unblock``.
+    """An index of a history's *cuts*. A cut is a range of positions that need not be replayed in order.
 
-    Each ``REWOUND`` or ``UNBLOCKED`` entry marks one such part, called a *cut*, from its ``began`` to its ``ended``.
+    Each retry or ``Job.unblock`` writes an entry that defines one cut, from ``Entry.began`` to ``Entry.ended``.
     """
 
     def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
@@ -401,14 +415,15 @@ class _Cuts:
 
 
 class LegacyResults:
-    """The step results that older workers (storage formats 3 and 4) recorded, and this attempt has not replayed yet.
+    """Step results in the older storage formats 3 and 4 that have not been replayed yet.
 
-    Those workers did not record failures, so a step without an entry may simply have failed. Such a step counts as a
-    divergence only if an unreplayed result has the same function name, which suggests that its arguments have changed.
+    These formats do not record failures, so a step without an entry may simply have failed. The replay reports a
+    mismatch for such a step only if an unreplayed result has the same function name. In that case, the step's arguments
+    have probably changed.
     """
 
     def __init__(self) -> None:
-        # This flag stays true after the entries are replayed.
+        # This is true once an entry has been added, even after all entries have been replayed.
         self.has_any = False
         self._by_key: dict[str, Entry] = {}
         # This counts the unreplayed steps by title, except for nested steps.
@@ -437,5 +452,5 @@ class LegacyResults:
         return self._titles[title] > 0
 
     def unreplayed(self) -> list[Entry]:
-        """Return the steps and answers of the job's body that have not been replayed yet."""
+        """Return the top-level entries that have not been replayed yet, except for sleeps."""
         return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != OperationKind.SLEEP]

@@ -25,7 +25,7 @@ class AttemptState(enum.Enum):
     STOPPED = enum.auto()
 
 
-# In these states, nothing starts and nothing is recorded. They have no successor.
+# An attempt never leaves these states, and can no longer start or record operations.
 FINAL: Final = (AttemptState.ENDED, AttemptState.BLOCKED, AttemptState.STOPPED)
 SUCCESSORS: Final = {
     AttemptState.RUNNING: (AttemptState.CANCEL_PENDING, *FINAL),
@@ -35,7 +35,7 @@ SUCCESSORS: Final = {
 
 
 class Lifecycle:
-    """The state of one attempt, and the tasks that end with it."""
+    """Tracks the state and the asyncio tasks of one attempt to run a job."""
 
     def __init__(self, tasks: Tasks) -> None:
         self.state = AttemptState.RUNNING
@@ -77,9 +77,9 @@ class Lifecycle:
             self._cancel_main()
 
     def stop_after_cleanup(self, grace_s: float) -> None:
-        """Stop the attempt, but give a function that is handling a cancellation ``grace_s`` seconds to finish.
+        """Stop the attempt, with a grace period if the job's function is cleaning up after a cancellation.
 
-        Its operations, such as steps, are still cancelled immediately.
+        The function gets ``grace_s`` seconds to finish. Running steps and other operations are cancelled immediately.
         """
         if self.state is AttemptState.CLEANING_UP:
             self._move_to(AttemptState.STOPPED)
@@ -96,7 +96,10 @@ class Lifecycle:
             self._cancel_main()
 
     def end(self) -> None:
-        """Mark the function as ended, and clear its task's pending cancellations so that it can store the outcome."""
+        """Record that the job's function has ended.
+
+        This also clears pending cancellations, which would interrupt the main task while it stores the job's outcome.
+        """
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
         if self._main is not None and self.state is not AttemptState.STOPPED:
@@ -129,7 +132,7 @@ class Lifecycle:
         self._others.pop(owner, None)
 
     def spawn(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
-        """Run internal work in a background task that ends with the attempt, and does not count as the job's code."""
+        """Run zmesh's own ``work`` in a background task, which is cancelled when the attempt ends."""
         owner = object()
         task = self._tasks.spawn(self._run(owner, work), name)
         self._others[owner] = task
