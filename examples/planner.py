@@ -22,7 +22,7 @@ class Section:
 
 @zmesh.function(concurrency=1)  # Each worker handles one call at a time.
 def write(prompt: str, max_words: int = 12) -> Iterator[str]:
-    """Answer a prompt word by word. Put your model here: this one only repeats the question."""
+    """Answer a prompt word by word. This placeholder only repeats the prompt: replace it with your model."""
     for word in f"A few words on {prompt}".split()[:max_words]:
         time.sleep(0.02)  # A synchronous function runs in a thread, so it may block.
         yield word

@@ -195,7 +195,8 @@ class RequestProxyMachine(PatternMachine[None]):
     def handle_timeout(self, now: float) -> list[Effect[None]]:
         """Drop expired requests, and try to send the oldest remaining request.
 
-        The next request is due immediately, unless this send fails and ``unsent`` postpones the deadline.
+        The next deadline is set to ``now``, so that the queue keeps draining. If the send fails, ``unsent`` postpones
+        that deadline.
         """
         while self._waiting and self._waiting[0][0] <= now:
             self._waiting.popleft()

@@ -35,7 +35,7 @@ MIN_COUNT = 20
 
 
 def contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
-    """Yield zmesh over TLS, and zmesh over CURVE as the baseline."""
+    """Yield the two configurations to benchmark for ``case``: TLS and CURVE. CURVE is the baseline."""
     kind, number = case.split("/")
     measure: Callable[[Job, Job], Measured] = latency.measure
     size, in_flight = latency.PAYLOAD_BYTES, 1

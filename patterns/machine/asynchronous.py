@@ -1,4 +1,4 @@
-"""The driver for asyncio."""
+"""Runs a pattern's state machine on an asyncio event loop."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-# The driver checks its connections this often while the state machine has no deadline. No timeout needs postponing
-# then, so the check only has to find connection faults.
+# ``AsyncDriver`` checks its connections for faults at this interval while the state machine has no deadline.
 IDLE_SAMPLE_INTERVAL_S: Final = 1.0
 
 
@@ -43,9 +42,10 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._descriptors: dict[str, int] = {}
         self._waiting: dict[int, asyncio.Future[Item]] = {}
         self._arrived: asyncio.Queue[DeliverItem[Item] | ReportError] = asyncio.Queue()
-        self.lock = asyncio.Lock()  # Serializes calls to a machine that handles one request at a time.
-        # This records whether ``next`` has ever been called. Until then, nobody may be reading the queued errors, so
-        # they are also reported to the event loop's exception handler.
+        # Callers hold this lock if the state machine can handle only one request at a time.
+        self.lock = asyncio.Lock()
+        # This becomes true at the first call of ``next``. Until then, errors also go to the event loop's exception
+        # handler, so that they do not stay unnoticed in the queue.
         self._has_reader = False
         self._read_soon: dict[str, None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -107,12 +107,12 @@ class AsyncDriver(Driver[Item], Generic[Item]):
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
-        """Call the machine's method ``step`` with the current time and the arguments, and perform its effects."""
+        """Call ``step(now, ...)``, a method of the state machine, and perform the effects that it returns."""
         super().act(step, *arguments, **keywords)
         self._set_timer()
 
     def receive_all(self) -> None:
-        """Pass all waiting messages to the machine, without blocking."""
+        """Pass all waiting messages to the state machine, without blocking."""
         super().receive_all()
         self._set_timer()
 
@@ -122,9 +122,10 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         *arguments: P.args,
         **keywords: P.kwargs,
     ) -> Item:
-        """Start an operation with ``begin(now, ticket, ...)``, and wait for its result. The ticket is a new call id.
+        """Start an operation of the state machine, and wait for its result.
 
-        If the waiting task is cancelled, the machine's ``cancel`` is called.
+        This calls ``begin(now, ticket, ...)``, where ``ticket`` is a new id for the operation. Cancelling the waiting
+        task cancels the operation.
         """
         ticket = self._new_ticket()
         future: asyncio.Future[Item] = asyncio.get_running_loop().create_future()
@@ -142,7 +143,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
             self._waiting.pop(ticket, None)
 
     async def next(self) -> Item:
-        """Wait for the next item that the machine delivers. Raises ``UsageError`` if the driver is not open."""
+        """Wait for the next item that the state machine delivers. Raises ``UsageError`` if the sockets are closed."""
         self._has_reader = True
         if self._arrived.empty():
             self._check_open()
@@ -167,7 +168,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         try:
             step(*arguments)
             self._set_timer()
-        except zmq.ContextTerminated:  # The terminating thread blocks until these sockets are closed.
+        except zmq.ContextTerminated:  # ``Context.term`` blocks in another thread until these sockets are closed.
             self._close_sockets()
             self._end_context()
             self._fail_all(
@@ -191,7 +192,10 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._arrived.put_nowait(ReportError(error))
 
     def _readable(self, name: str) -> None:
-        """Receive one message, and schedule reading the rest, so that the task that awaits this message runs first."""
+        """Receive one message from the socket ``name``, and schedule a read of any further messages.
+
+        The delay lets the task that awaits the first message run sooner.
+        """
         if self._read_one(name):
             self._read_later(name)
 
@@ -202,14 +206,14 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     def _read_now(self, name: str) -> None:
         if name not in self._read_soon:
-            # This read was cancelled, because a check after a send found no waiting message.
+            # ``_send`` has cancelled this read, because it found no message waiting on the socket.
             return
         del self._read_soon[name]
         if self._read_all(name):
             self._read_later(name)
 
     def catch_up(self) -> None:
-        """Process waiting messages, then expired deadlines. The timer calls this at the machine's deadline."""
+        """Process waiting messages, and then handle expired deadlines. This is the timer's callback."""
         self._timer = None
         self._process_all()
 

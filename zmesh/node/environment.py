@@ -1,8 +1,10 @@
 """The interfaces between a node and its environment: keys and files, the control plane, transports, and discovery.
 
 ``Node`` and its components access sockets, threads, files and clocks only through these interfaces. That is why a whole
-node can run in the simulator. ``AgentNetwork`` uses the ``Environment`` in its parameter ``planes``: by default that of
-``zmesh/node/real_environment.py``, and in simulations that of ``zmesh/testing/environment.py``.
+node can run in the simulator.
+
+``AgentNetwork`` takes an ``Environment`` as its ``planes`` argument. The default implementation is in
+``zmesh/node/real_environment.py``. The simulated implementation is in ``zmesh/testing/environment.py``.
 """
 
 from __future__ import annotations
@@ -49,11 +51,11 @@ class NodeHome(Protocol):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Addresses of other nodes from the join string."""
+        """The addresses of other nodes, as listed in the invitation to join the mesh."""
 
     @property
     def directory(self) -> Path | None:
-        """The directory of the node's files; None if it has none on a real disk."""
+        """The directory of the node's files, or None if the node does not use a real disk."""
 
     @property
     def journal(self) -> MessageStorage | None:
@@ -69,12 +71,12 @@ class NodeHome(Protocol):
 
     @property
     def voters(self) -> VoterMemory:
-        """The last known voters of the Raft store, which the nodes of this machine share."""
+        """The stored list of the last known Raft voters. All nodes of this machine share the list."""
 
     def strong_founder(self) -> tuple[bytes, str]:
-        """Return the Raft group's id and the name of its first node, on the machine that created the mesh.
+        """Return the Raft group's id and the name of the group's first node.
 
-        Raises ``KeystoreError``. Blocks.
+        Call this only on the machine that created the mesh. This does blocking I/O, and may raise ``KeystoreError``.
         """
 
     def idle_journals(self) -> Mapping[str, Path]:
@@ -82,13 +84,13 @@ class NodeHome(Protocol):
 
     @property
     def incarnation(self) -> int:
-        """The time of this start, in ms since the epoch.
-
-        The value is greater than at any earlier start of this node.
-        """
+        """The time at which this node started, in ms since the epoch. The value increases with every restart."""
 
     def bump_incarnation(self, above: int) -> int:
-        """Raise ``incarnation`` above its current value and ``above``, and return it. Raises ``KeystoreError``."""
+        """Increase ``incarnation`` to a value greater than ``above``, and return the new value.
+
+        Raises ``KeystoreError`` on failure.
+        """
 
     def has_authority(self) -> bool:
         """Whether this machine has the root CA key."""
@@ -97,7 +99,7 @@ class NodeHome(Protocol):
         """Return the certificate authority, which issues invitations. Raises ``KeystoreError`` on a non-CA machine."""
 
     def open_rulings(self) -> Rulings:
-        """Open this machine's copy of the revocation list. This does blocking I/O, and raises ``KeystoreError``."""
+        """Open this machine's revocation list. This does blocking I/O, and may raise ``KeystoreError``."""
 
     def administration(self) -> Administration:
         """Return the part of the certificate authority that decides who is a member.
@@ -147,7 +149,7 @@ class NodeHome(Protocol):
         """Whether the disk of the node's files has no room for new data."""
 
     def release(self) -> None:
-        """Release the node's name. A second call does nothing."""
+        """Unlock the node's name, so that another process can use the name. A second call does nothing."""
 
 
 class ControlPlaneApi(Protocol):
@@ -166,7 +168,7 @@ class ControlPlaneApi(Protocol):
         """Search for a route to a member, because a message is waiting. A ``ControlNotice`` reports the result."""
 
     def refresh_rulings(self) -> None:
-        """Send other nodes the CA's signed decisions, such as revocations, that were stored on this machine."""
+        """Check this machine's files for new rulings, such as revocations, and announce those rulings to the mesh."""
 
     def rulings_digest(self, node_id: str) -> int:
         """Return a digest of the CA decisions, such as revocations, that a node knows.
@@ -175,40 +177,46 @@ class ControlPlaneApi(Protocol):
         """
 
     def check(self, node_id: str) -> None:
-        """Check the path to a member that does not acknowledge messages. A neighbour is polled until it answers."""
+        """Check whether a member is still reachable, because it has stopped acknowledging messages."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
 
     async def ask_to_dial(self, node_id: str) -> str | None:
-        """Ask a member to dial this node directly. Returns the failure, "" on success, or None without an answer."""
+        """Ask a member to dial this node directly.
+
+        Returns "" on success, an error message on failure, or None if the member does not answer.
+        """
 
     async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
-        """Open local ports that forward to a member through its relays for 30 seconds, and return their addresses."""
+        """Return local addresses that forward connections to a member through relays. Forwarding lasts 30 seconds."""
 
     def report_loads(self, loads: Loads) -> None:
-        """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
+        """Set the agent loads that this node's heartbeats report. Only the 8 busiest agents are included."""
 
     def loads_of(self, node_id: str) -> Loads:
-        """The loads of a node's agents, from its last heartbeat; empty if it sends none to this node."""
+        """Return the agent loads from a node's last heartbeat. The result is empty if there is no such heartbeat."""
 
     def last_heard_ms(self, node_id: str) -> int | None:
         """The time of a node's last sign of life, in ms since the epoch."""
 
     def may_be_busy(self, node_id: str) -> bool:
-        """Whether a silent member may only be busy: it has announced that it may stall, and shows no other failure."""
+        """Whether a silent member could be busy rather than dead.
+
+        This is true if the member has warned that it can stall, and silence is its only sign of failure.
+        """
 
     def longest_stall_s(self) -> float:
-        """An upper bound of the longest time for which this node could send no heartbeats."""
+        """Return an upper bound on this node's longest stall: a period in which it was unable to send heartbeats."""
 
     def awaited(self) -> set[str]:
-        """Return the names or addresses of nodes that are known to exist, but not yet reported to the event loop.
+        """Return the names or addresses of the nodes that are expected to appear in the registry soon.
 
-        Nodes that turn out to be unreachable are not among them.
+        The control plane has found these nodes, but has not reported them yet. Unreachable nodes are excluded.
         """
 
     def stalled_seeds(self) -> set[str]:
-        """The seed addresses that accepted the last connection but did not answer, as a frozen node does."""
+        """Return the addresses of seed nodes that seem frozen: they accepted a connection, but did not answer."""
 
     def statistics(self) -> ControlStatistics:
         """Return the control plane's counters."""
@@ -218,7 +226,7 @@ class DiscoveryService(Protocol):
     """Finds other nodes, and connects to them."""
 
     async def start(self) -> None:
-        """Start discovering nodes. Failures of the machine or the network do not raise an exception here."""
+        """Start discovering nodes. This does not raise on system or network errors."""
 
     async def stop(self) -> None:
         """Stop searching."""
@@ -294,9 +302,10 @@ class Environment(Protocol):
     """Provides a node's keys and files, and opens its sockets."""
 
     async def claim_home(self, config: NetworkConfig) -> NodeHome:
-        """Become a member of the mesh as configured. If cancelled, this leaves nothing running.
+        """Obtain the node's identity in the mesh, and return the node's keys and files.
 
-        Raises ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
+        A cancelled call leaves nothing running. Raises ``InvitationError``, ``KeystoreError`` or ``ConfigurationError``
+        on failure.
         """
 
     def open(self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]) -> OpenEnvironment:

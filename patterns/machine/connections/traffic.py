@@ -23,7 +23,10 @@ _SRCFD: Final = int(zmq.SRCFD)
 
 
 class TrafficMeter:
-    """Measures one connection. ZeroMQ owns the file descriptor, and may close it and reuse its number at any time."""
+    """Measures the traffic of one TCP connection, given its file descriptor.
+
+    ZeroMQ owns the descriptor, and can close or reuse it at any time.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -38,8 +41,8 @@ class TrafficMeter:
         last = self._last
         self._last = counters
         received = counters.received_bytes - last.received_bytes
-        # Count sent bytes only if data was waiting in the kernel's send queue at either sample. Otherwise the link
-        # keeps up, and no outgoing message is delayed.
+        # Count sent bytes only if the kernel's send queue has data now, or had data at the previous sample. An empty
+        # queue means that no outgoing message is being delayed.
         sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
         return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
 
@@ -60,10 +63,10 @@ class TrafficMeter:
 
 
 class PeerMeters:
-    """Measures the traffic of each peer of a ROUTER. A peer's file descriptor comes from its messages' metadata."""
+    """Measures the traffic of each peer of a ROUTER socket."""
 
     def __init__(self) -> None:
-        # This maps the routing id of each peer that has sent a message since the last sample to its file descriptor.
+        # This maps routing ids to file descriptors, for the peers that have sent a message since the last sample.
         self._seen: dict[bytes, int] = {}
         # This maps each file descriptor to its peer's routing id and its meter.
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}

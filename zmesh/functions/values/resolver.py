@@ -80,7 +80,7 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 def resolve(annotation: Any, names: Names | None = None) -> Type:
     """Return the type graph of an annotation, looking up forward references in ``names``.
 
-    Raises ``Mismatch`` if no value of the type can be received.
+    Raises ``Mismatch`` if the annotation is invalid or unsupported.
     """
     try:
         root = _Resolver(names or {}).run(annotation)
@@ -273,7 +273,10 @@ class _Resolver:
         return self._known[key]
 
     def _needs_pydantic(self, record: Record) -> bool:
-        """Whether a dataclass is pydantic's own, or has aliases or an ``InitVar``, which only pydantic supports."""
+        """Whether a dataclass must be decoded by pydantic.
+
+        This is true of pydantic dataclasses, and of dataclasses that use a field alias or an ``InitVar``.
+        """
         if hasattr(record.cls, "__pydantic_validator__"):
             return True
         hints = self._hints(record)
@@ -312,7 +315,8 @@ class _Resolver:
             try:
                 kind = self._type(with_field_info(field.annotation, field), names)
             except NameError:
-                # Leave the field to pydantic, which can also resolve the local names of the model's enclosing function.
+                # A forward reference could not be resolved, so let pydantic validate this field. pydantic can also see
+                # the local names of the function that defined the model.
                 kind = Untyped(Any, graph.UNTYPED)
             if _has_before_validators(cls):
                 _mark_strict(kind, is_strict=False)
@@ -346,7 +350,7 @@ class _Resolver:
 
 
 def _scalar(scalar: Scalar) -> Type:
-    """Choose the decoder for an enum or a ``Literal``, because msgspec supports only some kinds of values in them."""
+    """Choose the decoder for an enum or a ``Literal``. msgspec is used only if it supports all the allowed values."""
     if any(isinstance(each, enum.Enum) for each in scalar.choices):
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
@@ -370,7 +374,7 @@ def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
 
 
 def _has_before_validators(cls: Any) -> bool:
-    """Whether a model has a validator that sees raw input, and so may convert it for a strict field."""
+    """Whether a pydantic model has a validator that can convert raw input before the types are checked."""
     decorators = cls.__pydantic_decorators__
     validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
     return any(each.info.mode != "after" for each in validators)
@@ -476,7 +480,7 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
 
 
 def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
-    """Return the JSON Schema keywords, such as ``description``, that metadata adds apart from constraints."""
+    """Return the descriptive JSON Schema keywords in ``metadata``, such as ``title`` and ``description``."""
     notes: dict[str, Any] = {}
     for each in metadata:
         if isinstance(each, msgspec.Meta) or is_field_info(each):
@@ -492,7 +496,7 @@ def _spread_traits(root: Type) -> None:
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {each: [] for each in nodes}
     for each in nodes:
-        # Reading ``shapes`` raises RecursionError for a type that is defined as itself.
+        # This check also rejects a circular definition such as ``type A = A``: ``shapes`` then raises RecursionError.
         if not each.shapes:
             raise TypeError(f"{name_of(each.annotation)} has no values")
         for part in each.parts():
@@ -526,7 +530,7 @@ def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
 
 
 def _overlap(one: Type, other: Type) -> bool:
-    """Whether the encoding of one member of a union might be read as another."""
+    """Whether two members of a union can be mistaken for each other when a value is decoded."""
     cores = (one.core, other.core)
     classes = {getattr(each, "cls", None) for each in cores}
     if classes == {int, float} or type(None) in classes or any(isinstance(each, Untyped) for each in cores):
@@ -535,7 +539,8 @@ def _overlap(one: Type, other: Type) -> bool:
         return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag
     if one.shapes & other.shapes:
         return True
-    # pydantic may also read the encoding of a time or an enum as a number, a boolean or bytes.
+    # Scalars with different encodings can still be confused, because pydantic coerces values. For example, it can read
+    # an encoded enum as a boolean.
     is_converted = any(isinstance(each, Scalar) and each.cls not in (*ATOMS, object) for each in cores)
     return is_converted and all(each.shapes - {"null", "array", "object"} for each in cores)
 
@@ -567,7 +572,7 @@ def _check_supported(kind: Type) -> None:
 
 
 def _check_applicable(constraints: list[Constraint], kind: Type) -> None:
-    """Raise ``TypeError`` for a constraint that applies to no value of a type, and so would be silently ignored."""
+    """Raise ``TypeError`` if a constraint does not fit the type ``kind``, instead of ignoring the constraint."""
     members = kind.core.leaves if isinstance(kind.core, Alternatives) else [kind]
     classes: list[type] = []
     for member in members:

@@ -56,17 +56,16 @@ _TYPE = MessageType.BROADCAST
 _RANK = MessagePriority.NORMAL
 
 BROADCAST_TOPIC: Final = b"*\0"
-# A topic's first byte says whether it stands for a group, a wildcard pattern, or a ``newest=True`` subscription.
-# Nothing is published on a pattern's topic, and ``newest=True`` messages normally arrive over the link.
+# The first byte of a topic gives its type: a group, a wildcard pattern, or a ``newest=True`` subscription.
 GROUP: Final = b"g"[0]
 PATTERN: Final = b"p"[0]
 CONFLATED: Final = b"n"[0]
 
 
 def topic_of(group: str | None) -> bytes:
-    """The prefix of a group's frames on the publish socket, or of broadcasts if ``group`` is None.
+    """Return the PUB/SUB topic for a group name or a wildcard pattern. None gives the broadcast topic.
 
-    Nothing is published on a wildcard pattern's topic. Subscribing to it asks a publisher for all matching groups.
+    A pattern's topic carries no messages. A node subscribes to that topic to ask a publisher for all matching groups.
     """
     if group is None:
         return BROADCAST_TOPIC
@@ -78,21 +77,27 @@ def conflated_topic_of(group: str) -> bytes:
 
 
 def id_prefix_of(node_id: str, incarnation: int, topic: bytes) -> str:
-    """The prefix that, followed by a message's number, forms the id of a published message."""
+    """Return the prefix of a publisher's message ids on ``topic``. Each id ends with the message's number."""
     return f"{node_id}:{incarnation:x}:{topic[:-1].decode()}:"
 
 
 def group_of(topic: bytes) -> str | None:
-    """The group or the pattern of a topic; None for the broadcast. Raises ``UnicodeDecodeError``."""
+    """Return the group name or pattern in ``topic``, or None for the broadcast topic.
+
+    Raises ``UnicodeDecodeError`` if the name is not valid UTF-8.
+    """
     return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
 
 
-# The local receivers of at most this many topics are cached. A node tracks equally many topics for each peer.
+# ``LocalMembers`` caches the receiving agents of at most this many topics.
 MAX_FOUND: Final = 20_000
 
 
 class PublishedMessages(Struct, gc=False):
-    """Messages that were published together. ``first`` is the number of the first one, ``size`` is in bytes."""
+    """Messages that were published together.
+
+    ``first`` is the sequence number of the first message. ``size`` is in bytes.
+    """
 
     record_groups: Sequence[TopicRecordGroup]
     first: int
@@ -104,7 +109,7 @@ class PublishedMessages(Struct, gc=False):
 
     @property
     def is_durable(self) -> bool:
-        """Whether this group frame is a copy of a durable message, sent only for nodes that run an older zmesh."""
+        """Whether this is a copy of a durable message. Publishers send such copies only for older versions of zmesh."""
         return self.options is not None and self.options.message_type < SEALED
 
 
@@ -113,9 +118,10 @@ def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Retai
 
 
 def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
-    """Return a retained message, decrypted if it was encrypted end to end.
+    """Return a retained message with its payload in plaintext, or None if the message is refused.
 
-    If decryption fails, or the message is unencrypted and the policy forbids that, count it as lost and return None.
+    A message is refused if it cannot be decrypted, or if it lacks encryption that the policy requires. A refused
+    message is recorded as lost.
     """
     purpose = purpose_of_publication(record.from_agent, origin.group)
     if sealed_purpose(record.payload) == purpose:
@@ -184,8 +190,8 @@ UNKNOWN_S: Final = 5.0
 class Newcomers:
     """Decides whether to postpone frames from agents that are not in this node's registry yet.
 
-    The policy cannot authorize an unknown sender. A subscriber treats such a frame as lost, so the publisher
-    retransmits it, by which time the sender is usually known.
+    The access policy cannot authorize an unknown agent. So the subscriber treats the agent's frame as lost, and the
+    publisher sends the frame again. By then, the agent is usually in the registry.
     """
 
     def __init__(self, runtime: NodeRuntime) -> None:
@@ -195,7 +201,7 @@ class Newcomers:
         self._until: dict[str, float] = {}
 
     def postpone(self, now: float, origin: Origin, record_groups: Iterable[TopicRecordGroup]) -> bool:
-        """Whether to postpone messages, because it is not known yet whether their agents may publish."""
+        """Return whether the messages must wait, because one of their senders is not in the registry yet."""
         node_id = origin.node_id
         group = origin.group
         may_publish = self._access.may_publish
@@ -220,18 +226,19 @@ NO_REPLAYS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
 
 
 class LocalMembers:
-    """Which agents of this node are in which groups, and the delivery of published frames to their mailboxes.
+    """Tracks the groups that local agents have joined, and delivers published frames to those agents.
 
-    A node receives each frame once, however many of its agents are in the group, and ``deliver`` fans it out. An agent
-    may match a group by its name and by several patterns, and still gets each message once. All agents receive
-    broadcasts. Members of queue groups and conflating members are managed elsewhere.
+    A node receives each frame once, and ``deliver`` fans it out. An agent gets each message once, even if several of
+    its subscriptions match. All agents receive broadcasts.
+
+    This class does not handle queue groups or ``newest=True`` subscriptions.
     """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: dict[int, Mailbox]) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._clock = runtime.clock
-        # For each topic or pattern, this maps its agents to the number of retained messages that they want.
+        # ``_members[topic][agent_id]`` is the number of retained messages that the agent asked for when it joined.
         self._members: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
         # This caches the ids of the agents that receive each topic.
@@ -241,7 +248,7 @@ class LocalMembers:
 
     @property
     def topics(self) -> Sequence[bytes]:
-        """The topics to subscribe to, the broadcast first."""
+        """The topics that this node must subscribe to. The broadcast topic comes first."""
         return (BROADCAST_TOPIC, *self._members)
 
     @property
@@ -249,15 +256,18 @@ class LocalMembers:
         return bool(self._members)
 
     def is_received(self, topic: bytes) -> bool:
-        """Whether an agent here receives a topic, by its name or by a pattern."""
+        """Whether any local agent subscribes to ``topic``, directly or through a wildcard pattern."""
         return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self._members_of(topic))
 
     def is_received_by(self, agent_id: int, topic: bytes) -> bool:
-        """Whether this agent receives a topic, by its name or by a pattern."""
+        """Whether the agent subscribes to ``topic``, directly or through a wildcard pattern."""
         return agent_id in self._members_of(topic)
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
-        """Add an agent, which wants ``last`` retained messages first. Returns the group's topic."""
+        """Add an agent to a group, and return the group's topic.
+
+        ``last`` is the number of retained messages that the agent wants to receive.
+        """
         topic = topic_of(group)
         self._members.setdefault(topic, {})[agent_id] = last
         if topic[0] == PATTERN:
@@ -311,10 +321,13 @@ class LocalMembers:
         *,
         is_own: bool = False,
     ) -> int:
-        """Deliver a frame to every agent that receives its topic. Returns the total bytes not handled yet.
+        """Deliver a frame to every local agent that receives ``topic``.
 
-        ``source.release`` is called as those bytes are handled. Agents in ``replays`` get their retained messages
-        first. ``is_own`` says that this node has published the frame: an agent does not receive its own messages.
+        Returns the number of bytes that the agents have yet to handle. ``source.release`` is called as the agents
+        handle those bytes.
+
+        ``replays`` has the agents that must get their retained messages first. Set ``is_own`` if this node published
+        the frame, so that the sending agent is skipped.
         """
         if frame.options is not None or self._runtime.access.policy is not None:
             opened = self._open(origin, frame)

@@ -1,6 +1,6 @@
-"""The publisher's side of observers, which watch groups without slowing them (docs/spec/05-broadcast.md).
+"""Sends published messages to observers (docs/spec/05-broadcast.md).
 
-``observers.py`` is the other side.
+An observer watches a group's messages without slowing the publishers down. The receiving side is in ``observers.py``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ QUEUE_BYTES: Final = 8 * 1024 * 1024
 MESSAGE_BYTES: Final = 256
 # A publisher sends this many bytes to an observer before it waits for an acknowledgement.
 WINDOW_BYTES: Final = 128 * 1024
-# These rates limit the CPU time that an observer costs the publishing node, which may also run the observer.
+# These are the maximum send rates for each observer. They limit the CPU load on the publishing node.
 MAX_MESSAGES_PER_S: Final = 5000
 MAX_BYTES_PER_S: Final = 20_000_000
 # These limits bound the memory that peers and programs can make a publisher use.
@@ -44,10 +44,10 @@ RETRY_S: Final = 1.0
 
 
 class SkippingQueue(Generic[T]):
-    """A FIFO queue that drops old items when it is full, preferably of the group that has made it overflow.
+    """A FIFO queue that drops old items when it is full. The newest item is always kept.
 
-    For example, a camera's images displace older images, and not a rare alarm in another group. The newest item is
-    always kept.
+    Items in the same group as the new item are dropped first. For example, a camera image displaces an older image
+    rather than an alarm from another group.
     """
 
     def __init__(self) -> None:
@@ -208,10 +208,10 @@ class ObserverFeed:
 
 
 class ObserverFeeds:
-    """The observers of what this node publishes.
+    """Keeps one ``ObserverFeed`` for each observer of the messages that this node publishes.
 
-    An observer is not a subscriber of a topic, so publishers and receipts never wait for it. Its queue only keeps
-    references to frames that were already encoded, so a skipped message costs no CPU time and no bandwidth.
+    Unlike a subscriber, an observer never makes a publisher wait. A slow observer skips messages instead. Skipping is
+    cheap, because a feed only queues references to frames that are already encoded.
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 FAILURES_IN_A_ROW: Final = 5
 WINDOW_S: Final = 10.0
-MIN_OUTCOMES: Final = 20  # With fewer outcomes, the failure rate is not meaningful.
+# A circuit breaker ignores the failure rate until its window has this many requests.
+MIN_OUTCOMES: Final = 20
 MAX_FAILURE_RATE: Final = 0.5
 COOL_DOWN: Final = Backoff(1.0, 30.0)
 # A cool-down is extended by up to this fraction, so that breakers that opened together do not retry together.
@@ -42,15 +43,18 @@ class BreakerState(enum.Enum):
     HALF_OPEN = "half-open"
 
 
-CLOSED, OPEN, HALF_OPEN = BreakerState  # Looking up an enum member costs 100 ns in CPython 3.11.
+# These aliases avoid enum lookups, which cost 100 ns each in CPython 3.11.
+CLOSED, OPEN, HALF_OPEN = BreakerState
 
 
 class Breaker:
     """The circuit breaker of one agent (M. Nygard, Release It!): an agent that keeps failing gets no work for a while.
 
-    Five failures in a row open it, and so does a failure rate of one half among at least 20 requests within 10 s. While
-    the breaker is open, its agent is skipped. After the cool-down it is half-open: one request at a time may try. If
-    that succeeds, the breaker closes; if not, it opens for twice as long. ``jitter`` is a random number from 0 to 1.
+    The breaker opens after five failures in a row. It also opens if half of the requests within 10 s fail, given at
+    least 20 requests. While the breaker is open, its agent is skipped.
+
+    After a cool-down, the breaker allows one trial request, called a probe. A successful probe closes the breaker. A
+    failed probe doubles the cool-down.
     """
 
     __slots__ = ("_cool_down_s", "_in_a_row", "_is_open", "_is_probing", "_retry_at", "_window")
@@ -93,7 +97,11 @@ class Breaker:
         return True
 
     def ended(self, now: float, has_failed: bool | None, *, was_probe: bool, jitter: float = 0.0) -> bool:
-        """Record an outcome (``has_failed`` is None if unknown). Returns whether the breaker has opened or closed."""
+        """Record the outcome of a request. Returns whether the breaker has opened or closed as a result.
+
+        ``has_failed`` is None if the outcome is unknown. ``jitter`` is a random number from 0 to 1 that lengthens the
+        cool-down.
+        """
         if was_probe:
             return self._probe_ended(now, has_failed, jitter)
         if self._is_open or has_failed is None:
@@ -110,8 +118,8 @@ class Breaker:
         if has_failed is None:
             return False
         if has_failed:
-            # Extend the cool-down only if it had already passed. A probe can come earlier when no other agent is
-            # available, and such probes would quickly drive the cool-down to its maximum.
+            # If no other agent is available, probes are sent even during the cool-down. Ignore the failures of those
+            # early probes, or the cool-down would quickly grow to its maximum.
             if now >= self._retry_at:
                 self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
             return False
@@ -154,7 +162,7 @@ class _Window:
 
 
 class Target:
-    """An agent on a node. Targets are compared by identity."""
+    """An agent that the load balancer can choose. Targets are compared by identity."""
 
     __slots__ = ("agent_id", "breaker", "distance", "load", "node_id", "outstanding", "weight")
 
@@ -175,7 +183,8 @@ class Target:
         return f"Target({self.agent_id} on {self.node_id})"
 
 
-# Weighted choice steps through the range from 0 to 1 by the golden ratio, which spreads the choices most evenly.
+# The weighted strategy uses multiples of the golden ratio (modulo 1) instead of random numbers, because the multiples
+# are spread more evenly.
 GOLDEN: Final = 0.6180339887498949
 MAX_SESSIONS: Final = 10_000  # Each capability keeps this many sticky sessions, and evicts the least recently used.
 MAX_CACHED_RENDEZVOUS_KEYS: Final = 4096
@@ -190,9 +199,10 @@ def rendezvous_score(agent_id: int, key: str) -> int:
 
 
 class Chooser(Generic[T]):
-    """The load-balancing strategies for one capability, and their state between choices.
+    """Chooses an agent for each message to one capability, using a load-balancing strategy.
 
-    Pass the candidates in the order of their agent ids, at least one, and as the same list object until they change.
+    The list of candidates must be non-empty and sorted by agent id. Pass the same list object until the candidates
+    change, because a new list invalidates the caches.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -243,7 +253,7 @@ class Chooser(Generic[T]):
         return candidates[int(self._rng.random() * len(candidates))]
 
     def _least_outstanding(self, candidates: Sequence[T], _key: str) -> T:
-        """Choose among the agents with the fewest outstanding messages, in turn."""
+        """Choose the agent with the fewest outstanding messages. Ties are broken in round-robin order."""
         start = self._next_index % len(candidates)
         self._next_index += 1
         best = candidates[start]
@@ -308,7 +318,7 @@ SMOOTHING_GAIN: Final = 1 / 8
 class AckTimer:
     """Detects that a peer's acknowledgements are late, compared with the usual round-trip time of its link.
 
-    The wait restarts with each acknowledgement, so a link that is merely saturated is not late.
+    Each acknowledgement restarts the timer, so a saturated link that still makes progress does not count as late.
     """
 
     __slots__ = ("_acked", "_min_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
@@ -325,7 +335,8 @@ class AckTimer:
     def advance(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
         """Advance the timer by ``step_s``.
 
-        ``oldest_at`` is the send time of the oldest unacknowledged frame, if any.
+        A change in ``acked`` means that an acknowledgement has arrived. ``oldest_at`` is the send time of the oldest
+        unacknowledged frame, if any.
         """
         if acked != self._acked:
             self._acked = acked
@@ -348,16 +359,21 @@ class AckTimer:
 
 # One request is sent to at most this many agents, including the first.
 MAX_ATTEMPTS: Final = 16
-# Only the first attempt and one hedge run at once. More hedges would multiply the load just when it is high.
+# A slow request can be hedged: a copy is sent to another agent. Hedging stops at this many concurrent attempts, because
+# more copies would add load when the agents are already busy.
 MAX_AT_ONCE: Final = 2
-# If a node's acknowledgement is late, the request is also sent to another agent. At most this many attempts run at
-# once. Without a limit, a request whose handler blocks the event loop would make one node after another late, and so
-# spread to all nodes.
+# When a node's acknowledgement is late, the request is also sent to another agent, up to this many concurrent attempts.
+# A handler that blocks the event loop delays acknowledgements too. Without this limit, one request to such a handler
+# would spread to every node.
 MAX_WHILE_LATE: Final = 4
 
 
 class AttemptOutcome(enum.Enum):
-    """The outcome of one attempt. If several attempts fail, the caller gets the outcome that is listed last here."""
+    """The outcome of sending a request to one agent.
+
+    The values are ordered from least to most informative. If all attempts fail, the caller gets the most informative
+    failure.
+    """
 
     LOST = "lost"  # The node or the agent is gone, so another agent may be asked.
     TIMED_OUT = "timed_out"
@@ -384,7 +400,7 @@ PlanEffect = AskAgent | FinishRequest
 
 
 class RequestPlan:
-    """Decides when an idempotent request fails over from a lost or late agent, and when a slow request is hedged.
+    """Decides when to send an idempotent request to another agent, because the first agent is gone or slow.
 
     The first reply ends the request. A handler's error ends it too, unless another agent is still working on the
     request. Attempts are numbered from 0.
@@ -413,7 +429,7 @@ class RequestPlan:
         return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
-        """Ask one more agent, because the nodes of all open attempts are late. Those attempts continue."""
+        """Ask one more agent, because no running attempt was acknowledged in time. The running attempts continue."""
         if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
         self._is_exhausted = False
@@ -454,7 +470,7 @@ class RequestPlan:
         return [AskAgent(attempt)]
 
     def _finish(self) -> Sequence[PlanEffect]:
-        """Finish with the attempt whose outcome ranks highest in ``AttemptOutcome``, or 0 if no agent was asked."""
+        """Finish the request with the most informative outcome. If no agent was asked, the attempt number is 0."""
         self._hedge_at = None
         ended = self._ended
         return [FinishRequest(max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0))]

@@ -1,13 +1,15 @@
-"""The failure detector: which neighbours are silent or lose heartbeats, and when to accuse them.
+"""Detects neighbours that are silent or lose heartbeats, and decides when to accuse them.
 
-To *accuse* a neighbour is to propose its removal from the mesh. As in HashiCorp's Lifeguard, a node first allows for
-being at fault itself: it waits longer if its recent accusations were wrong, or if most neighbours fall silent at once.
-Unlike Lifeguard, it also *probes* the neighbour's port with a bare TCP connection. The port of a suspended process
-accepts, that of an ended process refuses, and that of a dead machine does not answer. The times are in
-``zmesh/base/config.py``.
+To *accuse* a neighbour is to propose its removal from the mesh. The timeouts are in ``zmesh/base/config.py``.
 
-Most neighbours in a small mesh send no heartbeats (``monitoring.py``). They are *monitored* only while there is a
-reason, and then by *polls*: heartbeats that ask for an answer.
+The accusing node may itself be faulty. So, as in HashiCorp's Lifeguard, a node waits longer if its recent accusations
+were wrong, or if most neighbours fall silent at once.
+
+A node also *probes* a silent neighbour by opening a TCP connection to its port. If the process is suspended, the
+connection is accepted. If the process has exited, the connection is refused. If the machine is down, nothing answers.
+
+In a small mesh, most neighbours send this node no regular heartbeats (see ``monitoring.py``). To check such a
+neighbour, this node sends a *poll*: a heartbeat that asks for an answer.
 """
 
 from __future__ import annotations
@@ -31,15 +33,15 @@ from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
 WINDOW: Final = 20  # Losses are counted over this many heartbeats.
-# The loss rate counts as 0 until this many heartbeats have been counted.
+# The loss rate is reported as 0 until the sample has at least this many heartbeats.
 MIN_WINDOW: Final = 10
 # If at least two of a neighbour's last ``RECENT`` heartbeats were lost, the detector waits twice as long before it
 # proposes that neighbour's removal.
 RECENT: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This placeholder is a neighbour's sequence number before its first heartbeat. It cannot be -2: a poll (a heartbeat
-# that asks for an answer) has the number -1, and would look like the next heartbeat in sequence.
+# This is a neighbour's sequence number until its first heartbeat arrives. The value cannot be -2, because heartbeat
+# requests have the number -1 and would appear to be next in sequence.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -85,19 +87,18 @@ class Neighbour:
         self.timings = timings
         # If true, the neighbour sends this node all its numbered heartbeats, so a skipped number is a loss.
         self.counts_losses = True
-        # This node expects regular messages from the neighbour until this time, and suspects the neighbour if it falls
-        # silent. The monitoring does not simply expire: it ends with the first message that arrives at or after this
-        # time. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
+        # This node monitors the neighbour for silence until a message arrives at or after this time. ``FOREVER`` means
+        # always monitored, and ``-FOREVER`` means not monitored.
         self.monitored_until = FOREVER
         # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
         self.poll_at = now
-        # This deadline is renewed whenever data arrives from the neighbour. If more data arrives before the deadline,
-        # the link is in frequent use, and this node starts monitoring the neighbour.
+        # If data arrives from the neighbour before this time, the link counts as frequently used, and this node starts
+        # monitoring the neighbour. Each arrival moves this time forward.
         self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
         # These membership leaders have asked whether the neighbour is alive, and are told when it responds.
         self.asked_by: tuple[str, ...] = ()
-        # This is when another observer last reported the neighbour as silent.
+        # This is when another node last reported the neighbour as silent.
         self.alerted_at = -FOREVER
         self.heard_at = now
         # This is when a message last came from a process with the same name but a lower incarnation number.
@@ -107,7 +108,8 @@ class Neighbour:
         self.is_accused = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.is_disconnected = False  # A connection has closed, and no message has arrived since.
-        self.has_hung_up = False  # The closed connection was incoming. This is valid only while ``is_disconnected``.
+        # While ``is_disconnected`` is true, this says whether an incoming connection has closed.
+        self.has_hung_up = False
         # This is when to probe the neighbour's port again.
         self.ask_at = FOREVER
         self.is_lossy = False
@@ -119,7 +121,10 @@ class Neighbour:
 
     @property
     def may_be_replaced(self) -> bool:
-        """Whether the neighbour may have restarted with its clock set back, and so with a lower incarnation number."""
+        """Whether the neighbour's latest message had a lower incarnation number than expected.
+
+        This can mean that the neighbour has restarted after its clock was set back.
+        """
         return self.older_heard_at >= self.heard_at
 
     @property
@@ -139,10 +144,10 @@ class Neighbour:
 
     @property
     def seems_gone(self) -> bool:
-        """Whether the neighbour shows a sign of failure that cannot be explained by a busy process.
+        """Whether the neighbour shows a sign of failure that a merely busy process would not show.
 
-        A busy process does not close its connections. So a connection closed by the neighbour is such a sign, even if
-        its port is still open: a port forwarder or another process may be listening there.
+        For example, a busy process does not close its connections. An open port does not prove that the neighbour is
+        alive, because a port forwarder or another process may be listening there.
         """
         has_hung_up = self.is_disconnected and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
@@ -159,13 +164,12 @@ class Neighbour:
 
     @property
     def next_poll_at(self) -> float:
-        """When to poll a monitored neighbour next. The first poll need not wait for a period of silence."""
+        """The time at which to ask the neighbour for a heartbeat next."""
         if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
         return max(self.poll_at, self.heard_at + self.poll_after_s)
 
     def reset_loss_count(self) -> None:
-        """Reset the count of lost heartbeats."""
         # These are the sequence numbers of the first heartbeat, the latest heartbeat, and the recently lost ones.
         self.first = self.number = NONE_YET
         self.lost: tuple[int, ...] = ()
@@ -211,25 +215,29 @@ class Neighbour:
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
 SOUND_SHARE: Final = 0.25
 MAX_LOCAL_HEALTH: Final = 4
-# If most neighbours are silent, a node suspects its own network, but only if it has at least this many neighbours.
+# A node suspects its own network when most of its neighbours are silent. That rule needs at least this many neighbours.
 MIN_FOR_MAJORITY: Final = 4
 
 
 class FailureDetector:
-    """Watches all neighbours, and accuses those that fail.
+    """Watches all neighbours, and *accuses* those that fail: it proposes their removal to the membership leaders.
 
-    A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*: it is asked for an answer, and its port is
-    probed. The probe decides when the suspect is accused: at once if the port refuses, after ``frozen_after_s`` if it
-    accepts, and otherwise after ``accuse_after_s``. An accusation is only a proposal: the membership leaders decide. It
-    is withdrawn if the neighbour is heard again.
+    A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*. This node asks the suspect for a heartbeat,
+    and connects to its port. The result decides when the suspect is accused:
+
+    - at once, if the connection is refused;
+    - after ``frozen_after_s``, if the connection is accepted;
+    - after ``accuse_after_s`` otherwise.
+
+    The accusation is withdrawn if the neighbour responds again.
 
     A process sends no heartbeats while user code holds the GIL. A node that serves functions therefore announces a
-    *busy limit*: how long it may stay silent. Within that limit, a node whose port accepts connections is suspected but
-    not accused, and its observers refute accusations from other nodes.
+    *busy limit*: how long it may stay silent. Within that limit, a suspect with an open port is not accused, and this
+    node refutes accusations from other nodes.
 
     When one neighbour's heartbeats are overdue, others may have failed too. This node therefore polls the neighbours
-    that do not send it regular heartbeats. When this node suspects a neighbour, it alerts the other observers, so that
-    all of them notice a failure at nearly the same time.
+    that do not send it regular heartbeats. It also alerts other nodes to a suspect, so that they all notice a failure
+    at nearly the same time.
     """
 
     def __init__(self, state: MembershipState, proposals: Proposals) -> None:
@@ -243,7 +251,7 @@ class FailureDetector:
         self.all_contacts: tuple[Contact, ...] = ()
         # If true, a neighbour's membership record is missing, and ``plan`` must be called again when it arrives.
         self.lacks_records = False
-        # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
+        # This score rises from 0 when this node itself seems faulty. Each point adds 25% to the timeouts.
         self.local_health = 0
         # At least half of the neighbours have been responsive since this time.
         self.steady_since = FOREVER
@@ -335,7 +343,7 @@ class FailureDetector:
         neighbour.timings = timings
 
     def ignore_silence(self, late_s: float) -> None:
-        """Discount ``late_s`` of every neighbour's silence, because this process itself was not running."""
+        """Extend every neighbour's timeout, because this process was paused for ``late_s`` and could not receive."""
         now = self.state.now
         for neighbour in self._neighbours.values():
             is_long = late_s >= self.timings.suspect_after_s
@@ -357,7 +365,11 @@ class FailureDetector:
         self._vouch_for(neighbour)
 
     def _vouch_for(self, neighbour: Neighbour) -> None:
-        """Tell the membership leaders that the neighbour is alive, if they have asked or this node has accused it."""
+        """Report that the neighbour is alive.
+
+        This answers the membership leaders that have asked about the neighbour. It also withdraws this node's proposal
+        to remove the neighbour for being silent.
+        """
         if neighbour.asked_by:
             alive = neighbour.alive
             refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
@@ -371,9 +383,8 @@ class FailureDetector:
     def heard_on_data_plane(self, node_id: str) -> None:
         """Count data-plane traffic from the neighbour as a sign of life.
 
-        The data may have waited in a buffer while its sender died. So if a connection to the neighbour has closed, data
-        is ignored until the neighbour's port has been probed, and has not refused the probe. Even then, this node keeps
-        polling the neighbour.
+        Buffered data can still arrive after its sender has died. So after a connection has closed, traffic counts only
+        once a probe of the neighbour's port has finished without being refused.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -386,8 +397,8 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
-        # Monitor a neighbour that sends data frequently, because no other node can notice if this path breaks. Rare
-        # traffic, such as an idle worker's lease renewal, does not count: the polls would cost more than the traffic.
+        # Monitor a neighbour that sends data frequently, because no other node would notice if this link broke. A
+        # rarely used link is not monitored, because polling it would cost more than its own traffic.
         was_used = neighbour.used_until > self.state.now
         neighbour.used_until = self.state.now + self.timings.accuse_after_s
         if was_used:
@@ -395,16 +406,16 @@ class FailureDetector:
             self.due = min(self.due, neighbour.next_poll_at)
 
     def _clear(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
-        """Report that the member is no longer suspected, if the suspicion was reported."""
+        """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
         if neighbour.is_reported:
             neighbour.is_reported = False
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
 
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
-        """Poll and probe a neighbour immediately, because a connection with it has closed."""
+        """Check immediately whether a neighbour is alive, because one of its connections has closed."""
         neighbour = self._neighbours.get(node_id)
-        # Ignore the event if this node neither monitors the neighbour nor keeps a permanent connection to it. Such
-        # connections are routinely closed when idle.
+        # React only if the connection is permanent, or the neighbour is being monitored. Other connections are
+        # routinely closed when idle.
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
             self._ask_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
@@ -413,8 +424,7 @@ class FailureDetector:
         if not neighbour.is_disconnected:
             neighbour.has_hung_up = False
         if self._is_busy(neighbour):
-            # Keep the last port probe's result until the new probe finishes, so that the neighbour still counts as
-            # busy.
+            # Do not reset ``neighbour.probe`` here, so that ``_is_busy`` stays true until the new probe finishes.
             neighbour.is_disconnected = True
             self.ask(neighbour)
         elif not neighbour.is_disconnected and not neighbour.is_accused:
@@ -464,9 +474,8 @@ class FailureDetector:
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
-                # Schedule another probe, but only if this node expects fast heartbeats from the neighbour, or has lost
-                # its connection. A stopped process never calls ``accept``, so repeated probes from all its observers
-                # would fill its listen backlog.
+                # Only some nodes repeat the probe. A stopped process never calls ``accept``, so repeated probes from
+                # every node would fill its listen backlog.
                 if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
                     neighbour.ask_at = self.state.now + self.timings.suspect_after_s
 
@@ -520,7 +529,7 @@ class FailureDetector:
                 neighbour.ask_at = self.state.now + neighbour.poll_after_s
 
     def shorten_timeout(self, node_id: str) -> None:
-        """Accuse a silent neighbour sooner. A membership leader has asked about it, so other nodes suspect it too."""
+        """Shorten the timeout of a silent neighbour, because other nodes also suspect that it has failed."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
@@ -536,7 +545,7 @@ class FailureDetector:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def handle_timeout(self) -> None:
-        """Suspect and accuse neighbours that have been silent for too long."""
+        """Check the monitored neighbours, and propose removing those that have been silent for too long."""
         silent = self._count_silent()
         factor = self._timeout_factor(silent)
         for neighbour in self._monitored():
@@ -567,7 +576,7 @@ class FailureDetector:
         self.due = self._quiet_due() or self.due
 
     def _quiet_due(self) -> float | None:
-        """Return the next deadline if no neighbour is silent or suspected, which is the usual case, or else None."""
+        """Return the next deadline, or None if any neighbour is silent or suspected."""
         due = FOREVER
         for each in self._neighbours.values():
             if each.is_doubted:
@@ -587,7 +596,7 @@ class FailureDetector:
         return sum(1 for each in silent if not self._is_busy(each))
 
     def _timeout_factor(self, silent: int) -> float:
-        """Return the multiplier for all timeouts, which grows with the evidence that this node itself is faulty."""
+        """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
         factor = 1.0 + 0.25 * self.local_health
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
             factor *= 2.0
@@ -608,8 +617,8 @@ class FailureDetector:
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        # An overdue heartbeat triggers polls of the other neighbours. For a neighbour on this machine (``SLOW``), wait
-        # until it is a suspect: its delay usually means that the machine is overloaded, and polls would add load.
+        # If this neighbour's heartbeat is overdue, check the other neighbours too. ``SLOW`` neighbours run on this
+        # machine, so they get more time: their delays usually come from overload, and the checks would add load.
         is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
         if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
             self._check_others(neighbour)
@@ -634,10 +643,10 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Ask other nodes to poll a suspect.
+        """Alert other nodes that ``suspect`` is silent, so that they check it too.
 
-        The alert goes to the clients that this node monitors. It also goes to all connected non-clients, unless another
-        node has recently sent the same alert.
+        This node alerts the clients that it monitors, and the servers that it is connected to. The servers are skipped
+        if another node has recently sent the same alert.
         """
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
@@ -651,9 +660,10 @@ class FailureDetector:
                 state.send_to(each.alive.contact, notice)
 
     def _report_suspected(self, neighbour: Neighbour) -> None:
-        """Report that the member is suspected.
+        """Emit a SUSPECTED event for the neighbour, unless that has already been done.
 
-        In a large mesh, only accused members are reported: heartbeats are rare there, and a lost one means little.
+        In a large mesh, heartbeats are infrequent, and one lost heartbeat means little. So there, this method is called
+        only when the neighbour's removal is proposed.
         """
         if not neighbour.is_reported:
             neighbour.is_reported = True

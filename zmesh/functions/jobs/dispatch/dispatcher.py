@@ -24,8 +24,8 @@ OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
 # The dispatcher reports the queue as idle to its workers only if the queue has not changed for this long.
 ACTIVE_S: Final = 0.5
-# While this many workers have yet to claim what they were offered, further offers are buffered, for at most
-# ``MAX_BUFFER_S``.
+# The dispatcher buffers new job offers while this many workers have unclaimed offers. An offer stays in the buffer for
+# at most ``MAX_BUFFER_S``.
 MAX_CLAIMING_WORKERS: Final = 4
 MAX_BUFFER_S: Final = 0.25
 
@@ -90,7 +90,7 @@ class JobDispatcher:
         self._has_offers = asyncio.Event()
 
     async def run(self) -> None:
-        """Dispatch until cancelled. Raises the store's errors."""
+        """Dispatch jobs until cancelled. Errors from the Raft store propagate."""
         watch = watch_forever(self._store.strong, self._keys.live, self._load, self._apply_changes)
         try:
             await race(watch, self._queue.run(self._loaded), self._dispatch_loop(), self._expiry_loop())
@@ -102,7 +102,7 @@ class JobDispatcher:
     # -- the store -----------------------------------------------------------------------------------------------------
 
     async def _load(self) -> None:
-        """Read the whole queue, because the watch has just started or has missed changes."""
+        """Read the whole queue from the Raft store. This runs at startup, and whenever updates have been missed."""
         self._loaded.clear()
         self._notify_all()
         entries, revision = await self._store.strong.items(self._keys.live, self._store.timeout_s)
@@ -118,7 +118,10 @@ class JobDispatcher:
         self._notify_all()
 
     def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
-        """Sort workers first and jobs last, because a job's readiness depends on all other keys."""
+        """Return a sort key that puts workers first and jobs last.
+
+        Jobs are loaded last because the other entries determine whether a job is ready to run.
+        """
         return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
 
     def _apply_changes(self, changes: Sequence[KeyValue]) -> None:
@@ -247,7 +250,7 @@ class JobDispatcher:
             self._offer_skipped_jobs()
             while self._available and self._ready and self._queue.has_permit:
                 self._offer_or_skip(self._ready.pop())
-        # The dispatcher's own worker never asks for the state of the queue, so it gets a message every time.
+        # Always send the queue's state to the worker on this node, because that worker never asks for updates.
         if self._name in self._sessions:
             self._unsent[self._sessions[self._name]] = None
         while self._unsent:

@@ -1,4 +1,4 @@
-"""The stored form of *wakeups*: the timers of a job's code that have expired, and its threads that have returned."""
+"""Defines how a job's history stores *wakeups*. A wakeup occurs when a job's timer expires or its thread finishes."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-# A history entry keeps the order of this many ``WakeupGroup`` objects, and only counts the earlier wakeups. Otherwise,
-# a job that polls with ``asyncio.sleep`` could fill its history.
+# An entry of a job's history stores at most this many ``WakeupGroup`` objects in full. Older wakeups are only counted.
+# Without this limit, a job that polls with ``asyncio.sleep`` could fill its history.
 MAX_ORDERED_GROUPS: Final = 32
 # One ``WakeupGroup`` lists at most this many sources, which bounds the size of a history entry.
 MAX_SOURCES: Final = 256
 
 
 class WakeupSource(NamedTuple):
-    """The point in a job's code that set a timer or started a thread. All iterations of a polling loop share it."""
+    """Identifies where a job set a timer or started a thread. All iterations of a polling loop have the same source."""
 
     # This is the ``ScopeTask.path`` of the waiting task, an id that is the same in every attempt.
     task: bytes
-    # The task had started this many operations at that point.
+    # This is the number of recorded operations, such as steps, that the task had started before it began to wait.
     operations: int
     # This is the kind of wait, such as "sleep" or "timeout".
     function: str
 
 
-# If a log already counts ``MAX_SOURCES`` different sources, further wakeups are counted under this catch-all source.
+# A ``WakeupLog`` counts wakeups under this catch-all source once the log has ``MAX_SOURCES`` different sources.
 ANY_SOURCE: Final = WakeupSource(b"", 0, "")
 
 
@@ -37,7 +37,7 @@ class WakeupGroup(msgspec.Struct, array_like=True):
     """
 
     time_us: int
-    # Each pair has the source of a wakeup and its delay in microseconds.
+    # Each item is ``(source, delay_us)``. ``delay_us`` is the duration that the timer was set to, in microseconds.
     together: list[tuple[WakeupSource, int]] = []
     counts: dict[WakeupSource, int] = {}
 
@@ -46,9 +46,9 @@ decode_wakeups: Final = msgspec.msgpack.Decoder(list[WakeupGroup]).decode
 
 
 class WakeupLog:
-    """Collects the timers that expired and the threads that finished since the last history entry.
+    """Collects the timers that expired and the threads that finished since the last entry in a job's history.
 
-    To bound its size, the log keeps only the latest ``MAX_ORDERED_GROUPS`` groups in order, and counts the older ones.
+    The log stores the latest ``MAX_ORDERED_GROUPS`` batches in full. Older wakeups are only counted, to save space.
     """
 
     def __init__(self) -> None:
