@@ -1,8 +1,8 @@
-"""Sensors publish readings. A watcher that starts late gets the last reading of each at once, and then new ones.
+"""Sensors publish readings. A watcher first gets each sensor's latest reading, and then every new reading.
 
 zmesh-node --agent examples/sensors.py                  # runs the subscriber warn_of_frost
 python examples/sensors.py measure                      # in a second terminal
-python examples/sensors.py watch 'sensors.*.temp'       # in another, or on another machine of the mesh, whenever
+python examples/sensors.py watch 'sensors.*.temp'       # in a third terminal, on any machine of the mesh
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import zmesh
 
 
 async def watch() -> None:
-    """Print the number whenever it changes."""
+    """Print the shared counter whenever it changes."""
     async with zmesh.AgentNetwork() as network:
         async for done in network.state.counter("jobs").watch():
             print(f"jobs done: {done:,}")

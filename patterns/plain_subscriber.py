@@ -95,7 +95,7 @@ class _PlainSubscriber(Handle[bool]):
 
 @exported_from("zmesh.patterns")
 class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
-    """Reads any PUB socket, with a bounded buffer and optionally only the newest message.
+    """Receives messages from any PUB socket into a bounded buffer. Pass ``newest=True`` to skip outdated messages.
 
     Example::
 
@@ -130,7 +130,7 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
     """Reads any PUB socket in an asyncio program: ``async for frames in subscriber``."""
 
     async def receive(self) -> list[Any]:
-        """Wait for the next message, and return its frames. A codec decodes the last frame."""
+        """Wait for the next message, and return its frames. If a ``codec`` was given, the last frame is decoded."""
         while True:
             await self._driver.next()
             if message := self._take():
@@ -176,7 +176,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         return [DeliverItem(True)]
 
     def take(self) -> Frames:
-        """Remove and return the oldest message. Returns no frames if none is left because messages were dropped."""
+        """Remove and return the oldest message, or return an empty tuple if the buffer is empty."""
         self._pending_takes -= 1
         return self._pop_oldest() if self._unread else ()
 

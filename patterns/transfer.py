@@ -43,10 +43,10 @@ TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 IDLE_S: Final = 60.0
 MAX_TRANSFERS: Final = 10_000
-# The server queues at most this many chunks per client, and may drop a client that grants more credit.
+# This is the largest flow control window, in chunks. The server may drop a client that asks for more chunks at once.
 MAX_WINDOW: Final = 64
 
-# The names of the client's socket, and of the server's.
+# Each socket is named after its remote side: a client uses the socket SERVER, and the server uses CLIENTS.
 SERVER: Final = "server"
 CLIENTS: Final = "clients"
 
@@ -58,7 +58,7 @@ class Window(NamedTuple):
     chunks: int = MAX_WINDOW
     """The maximum number of chunks, from 1 to 64."""
     size_bytes: int = 8 * 1024 * 1024
-    """The maximum total size of the chunks. The last chunk may exceed it."""
+    """The limit on the total size of the chunks. The total can overshoot the limit by up to one chunk."""
 
 
 class Chunk(NamedTuple):
@@ -201,7 +201,7 @@ class _TransferServer(Listener[ChunkRequest]):
         self._driver.act(self._machine.reply, request, chunk)
 
     def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
-        """Report a failed read to the client. Re-raises the error if it must end ``serve``."""
+        """Tell the client that ``read`` has failed. With ``raise_errors``, re-raise any error except ``Refused``."""
         if not self._driver.is_open:
             raise error
         if isinstance(error, Refused):
@@ -226,9 +226,9 @@ class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
         """Serve chunks until ``stop`` is called.
 
         Args:
-            read: Called as ``read(name, number)``, counting from 0, and returns the chunk, or None after the last.
-                ``Refused`` is passed on to the client. Other exceptions are logged, and the client gets a ``Refused``
-                error that names their type.
+            read: ``read(name, number)`` must return a chunk, or None at the end of the data. Chunk numbers start at 0.
+                If ``read`` raises ``Refused``, the client gets that error. Any other exception is logged, and the
+                client gets a ``Refused`` error that names the exception's type.
             raise_errors: Whether exceptions other than ``Refused`` also propagate from this method.
             for_s: Return after this many seconds. With 0, handle at most one request, without waiting.
         """

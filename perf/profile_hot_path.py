@@ -3,8 +3,9 @@
 Run: ``python perf/profile_hot_path.py``.
 
 Each stage calls the library's own code in a loop, with one full frame of messages. The rows marked "whole" come from a
-real run of ``one-way/64``, and show the CPU time of each event loop's thread and of each process. The script uses no
-profiler, whose overhead would exceed the measured times. It depends on zmesh's internals, and must change with them.
+real run of the ``one-way/64`` benchmark. They show the CPU time of each event loop's thread and of each process.
+
+The script times zmesh's internals directly, because a profiler's overhead would exceed the measured times.
 """
 
 from __future__ import annotations
@@ -117,7 +118,6 @@ def new_frame(runs: list[RecordGroup]) -> Frame:
 
 
 def new_record_group() -> RecordGroup:
-    """Build the record group of one batch."""
     return RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
 
 
@@ -141,7 +141,8 @@ class HotPath:
         )
         sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
         requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
-        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)  # batch sends, as in a busy sender
+        # Make the agent batch its messages, as it does under load.
+        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)
         messenger = cast("Any", SimpleNamespace(durable=None, **sending, **requesting))
         mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)
         self.agent = Agent(messenger, mailbox, (), {})
@@ -182,7 +183,7 @@ class HotPath:
         decode_frame(self.data)
 
     def accept(self) -> None:
-        """Check a frame's sequence number, return its credit, and create an acknowledgement if one is due."""
+        """Check a frame's sequence number, mark the frame as consumed, and create an acknowledgement if one is due."""
         now, size, session = time.monotonic(), len(self.data), self.receiving
         session.receive(now, session.expected, BATCH, size)
         session.consumed(now, size)
@@ -263,7 +264,7 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
             started = time.perf_counter_ns()
             router.recv(zmq.NOBLOCK)
             part = router.recv(zmq.NOBLOCK, copy=False)
-            # A real node reads the property User-Id here. That needs ZAP authentication, so read another one instead.
+            # A real node reads User-Id here, but that property needs ZAP authentication. Peer-Address is a stand-in.
             part.get("Peer-Address")
             router.getsockopt(zmq.EVENTS)
             receiving_ns.append(time.perf_counter_ns() - started)
@@ -292,7 +293,7 @@ async def measure_stages(batches: int) -> list[tuple[str, str, float]]:
 
 
 def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
-    """Run ``one-way/64``, and yield the CPU time per message of the sender and the receiver."""
+    """Run the ``one-way/64`` benchmark, and yield the sender's and the receiver's CPU time per message."""
     load = ONE_WAY[0]
     sides = (Job(f"zmesh.{role}", count, load.size, load.warmup, loop=loop) for role in ("receive", "send"))
     sent, received = run_one_way(*sides)

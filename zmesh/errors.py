@@ -11,8 +11,8 @@
     │   ├── UnknownAgent            no agent of the mesh has that id or capability
     │   │   └── UnknownFunction     no agent serves that function; has the nearest known names
     │   ├── InvalidArguments        the arguments do not fit the function, which has not run; has the path of the value
-    │   ├── UnknownJob              the function has no job with that id, or no longer
-    │   ├── WrongJobState           the job has no open question to answer, or cannot be retried
+    │   ├── UnknownJob              the function has no job with that id
+    │   ├── WrongJobState           the job's current state does not allow the operation
     │   ├── AgentExists             this node has an agent with that id already
     │   ├── MessageTooLarge         the payload exceeds ``max_message_bytes``
     │   └── JournalError            durable messages cannot be stored: the disk is full, fails, or is in use
@@ -113,18 +113,19 @@ class UnknownFunction(UnknownAgent):
 
 
 class InvalidArguments(UsageError):
-    """The arguments do not fit the function, which has not run.
+    """The arguments do not match the function's signature, so the function was not run.
 
-    The message has the path of the wrong value, what was expected, and what was received. Any handler may raise this
-    error to reject a request. The requester then gets the error, which does not count as a failure of the agent.
+    The message says which value is invalid, and what was expected. Any handler may raise this error to reject a
+    request. The requester then receives the error. A rejection does not count as a failure of the agent.
     """
 
     def __init__(self, *args: object, is_of_call: bool = False) -> None:
         super().__init__(*args)
         self.is_of_call = is_of_call
-        """Internal. Whether the error came from a call that the handler made to another function.
+        """Internal. Whether the error came from a nested call, which a handler made to another function.
 
-        If the handler does not catch such an error, that counts as its own failure, and not as a rejected request.
+        If such an error is not caught, it counts as a failure of the handler. The handler's own request is not at
+        fault.
         """
 
     @property
@@ -139,7 +140,7 @@ class UnknownJob(UsageError):
 
 
 class WrongJobState(UsageError):
-    """The job is not waiting for this answer, or is not in a state that can be retried."""
+    """The job's current state does not allow the operation. For example, a running job cannot be retried."""
 
 
 class AgentExists(UsageError):
@@ -151,7 +152,7 @@ class MessageTooLarge(UsageError):
 
 
 class JournalError(UsageError):
-    """The journal of durable messages cannot be used, or a large stored state is damaged. Nothing was stored."""
+    """The storage for durable messages or shared state is unusable or corrupt. The operation stored nothing."""
 
 
 class PeerError(NetworkError):
@@ -174,19 +175,26 @@ class RequestTimeout(PeerError):
     agent_id: int | None = None
     """The agent that received the request and did not answer, if there was one."""
     waited_s: float | None = None
-    """How many seconds the request waited for the agent's answer, or for a concurrency slot if it reached no agent."""
+    """How many seconds the request waited for an answer.
+
+    If the request never reached an agent, this is the time spent waiting for a concurrency slot.
+    """
 
 
 class MinorityPartition(PeerError):
     """Too few nodes could be reached for the consistency level, or the store is full. Try again later.
 
-    A write may have been made. Keys with weaker levels still work (docs/reference/state.md).
+    A write that raises this error may still have taken effect. Keys with weaker consistency levels remain available
+    (docs/reference/state.md).
     """
 
     lacks_room: bool = False
-    """Whether the Raft voters had no capacity for this large write. Each retry delays other calls to the store."""
+    """Whether the write failed because the store is out of space.
+
+    Back off before retrying, because each retry delays other calls to the store.
+    """
     has_user_timeout: bool = False
-    """Whether the call had an explicit ``timeout_s``, in which case a job does not wait and repeat the call."""
+    """Whether the caller passed an explicit ``timeout_s``. If so, a job does not retry the call automatically."""
 
 
 class LockLost(PeerError):
@@ -194,9 +202,9 @@ class LockLost(PeerError):
 
 
 class ConcurrentWrites(PeerError):
-    """Several values of a key were written at the same time. ``states`` has them, the latest last.
+    """A key has conflicting values, because they were written concurrently.
 
-    Replace them by one value with ``state.put(key, data, seen=error.states)``.
+    To resolve the conflict, write a single value with ``state.put(key, data, seen=error.states)``.
     """
 
     def __init__(self, key: str, states: tuple[Any, ...]) -> None:
@@ -204,7 +212,7 @@ class ConcurrentWrites(PeerError):
         self.key = key
         """The key that has several values."""
         self.states = states
-        """The concurrent values as ``DistributedState`` objects, the latest last."""
+        """The concurrent values as ``DistributedState`` objects, from oldest to newest."""
 
     def __str__(self) -> str:
         return (
@@ -240,19 +248,20 @@ class HandlerFailed(PeerError):
         self.agent_id = agent_id
         """The id of the agent whose handler failed."""
         self.is_expected = is_expected
-        """Whether the function lists the exception in ``raises``, so that it does not count as a worker failure."""
+        """Whether the function declares the exception in its ``raises`` option. If so, no worker failure is counted."""
         self.details = b""
-        """The encoded classes and attributes of an expected exception (docs/spec/14-functions.md)."""
+        """If ``is_expected`` is true, the exception's serialized type and attributes (docs/spec/14-functions.md)."""
 
     def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
         return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)
 
 
 class MessageFailed(PeerError):
-    """A message was not handled and never will be. ``cause`` is the value of a ``LossCause``.
+    """A message was not handled and never will be.
 
-    For a durable message, the cause is "expired", "handler_error" (the message is a dead letter now), "damaged" or
-    "forgotten" (the receiving node has had so many later losses that it no longer knows the cause).
+    For a durable message, ``cause`` is "expired", "damaged", "handler_error" or "forgotten". After "handler_error", the
+    message is a dead letter. "forgotten" means that the receiving node no longer remembers the cause, because many
+    other messages have failed since.
     """
 
     def __init__(self, message_id: str, cause: str, error: str = "") -> None:
@@ -288,7 +297,7 @@ class ProtocolViolation(PeerError):
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
-        """A fixed identifier such as ``malformed_frame``, which is also the name of a counter."""
+        """A stable identifier for the kind of violation, such as ``malformed_frame``."""
 
 
 class InternalError(NetworkError):
@@ -298,15 +307,15 @@ class InternalError(NetworkError):
 class HandledElsewhere(Exception):
     """A handler outside this process failed, for example in a browser. Its traceback is not available here.
 
-    Only zmesh's own handlers raise this exception, so it is not a ``NetworkError``.
+    This exception is internal, so it is not a ``NetworkError``.
     """
 
 
 class ExpectedError(Exception):
     """An error that a handler deliberately returns to its caller. It is neither logged nor counted as a failure.
 
-    The requester gets a ``HandlerFailed`` with ``is_expected``. Only zmesh's own handlers raise this exception, so it
-    is not a ``NetworkError``.
+    This exception is internal, so it is not a ``NetworkError``. The caller receives a ``HandlerFailed`` with
+    ``is_expected=True`` instead.
     """
 
     def __init__(self, error_type: str, error_text: str, details: bytes = b"") -> None:
@@ -333,7 +342,7 @@ _HTTP_STATUSES: Final = (
     (NotJoined, 503),
     (RequestTimeout, 504),
     (JournalError, 507),
-    # A missing optional library is a typical cause.
+    # Use 501 (Not Implemented), because this error typically means that an optional library is missing.
     (ConfigurationError, 501),
     (UsageError, 400),
     (PeerError, 502),
@@ -341,7 +350,7 @@ _HTTP_STATUSES: Final = (
 
 
 def http_status(error: BaseException) -> int:
-    """The HTTP status with which zmesh's gateway reports an error; 500 for one that is not a ``NetworkError``."""
+    """Return the HTTP status code that the gateway uses for ``error``. Unknown exception types map to 500."""
     if isinstance(error, HandlerFailed) and error.is_expected:
         return 409
     return next((status for kind, status in _HTTP_STATUSES if isinstance(error, kind)), 500)

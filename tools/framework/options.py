@@ -164,17 +164,18 @@ def load_settings(
 
 
 def keystore_of(config: NetworkConfig) -> Keystore:
-    """The keys of the configured mesh on this machine."""
+    """Return this machine's keystore for the configured mesh."""
     return zmesh.security.Keystore(config.home, config.mesh_name)
 
 
 def local_addresses(config: NetworkConfig) -> list[str]:
     """Return the addresses of the nodes that are running on this machine, for use as bootstrap addresses.
 
-    Worker processes are left out, because a worker may still be running after its supervisor has died.
+    Worker processes are left out, to avoid joining through an orphaned worker whose supervisor has died.
     """
     if config.mesh is None and config.join is not None:
-        return []  # The join string provides the mesh's name and addresses.
+        # The invitation in ``config.join`` names the mesh and provides the bootstrap addresses.
+        return []
     keystore = keystore_of(config)
     nodes = keystore.running() if keystore.exists() else []
     return [address for node in nodes if not is_worker_node(node.node_id) for address in node.addresses]
@@ -184,7 +185,7 @@ def local_addresses(config: NetworkConfig) -> list[str]:
 
 
 class Parser(argparse.ArgumentParser):
-    """An argparse parser that raises ``ConfigurationError`` with one sentence, instead of printing it and exiting."""
+    """An argparse parser that raises ``ConfigurationError`` for invalid arguments, instead of exiting."""
 
     def __init__(self, **keywords: Any) -> None:
         # Forbid abbreviated flags: a script that uses one could break when a later release adds a similar flag.
@@ -326,10 +327,10 @@ def check_utf_8(text: str) -> str:
 
 
 class Argument(msgspec.Struct, frozen=True):
-    """An argument of a command, or an option if its name begins with dashes.
+    """A positional argument or an option of a command. An option's name starts with a dash.
 
-    The interactive prompt of ``zmesh-node`` normally treats a word with dashes as ordinary text. It does parse options
-    for subcommands, such as ``state get``, and for commands with ``has_prompt_options``.
+    Options always work in a shell. At the interactive prompt of ``zmesh-node``, they work only for subcommands and for
+    commands that set ``has_prompt_options``. Other commands treat them as plain text.
     """
 
     name: str
@@ -366,8 +367,8 @@ class Argument(msgspec.Struct, frozen=True):
         given = dict(self.options)
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
-        # argparse rejects ``required`` for a positional argument, so set it afterwards. Unlike nargs="?", this allows
-        # an optional positional argument to follow an option.
+        # A positional argument with nargs="?" cannot follow an option, so commands use ``required=False`` instead.
+        # ``add_argument`` rejects that keyword for positional arguments, so set the attribute afterwards.
         is_required = given.pop("required", None)
         action = parser.add_argument(self.name, help=self.help, **given)
         if is_required is not None:
@@ -384,7 +385,7 @@ Reports = AsyncGenerator[Report, None]
 
 
 class NodeIsRunning(UsageError):
-    """A command needs the files of a running node, which has locked them."""
+    """A command needs files that a running node has locked."""
 
     def __init__(self, node_id: str, text: str) -> None:
         super().__init__(text)
@@ -422,8 +423,8 @@ class Command(msgspec.Struct, frozen=True):
     # user invoked reads them, even if a node executes the command. ``run`` then gets a parameter ``files``, which maps
     # each name to the file's contents.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
-    # If set, the command runs until it is interrupted. The prompt of ``zmesh-node`` refuses such a command, which would
-    # block it.
+    # If set, the command runs until it is interrupted. It would block the prompt of ``zmesh-node``, so it is not
+    # allowed there.
     is_endless: bool = False
 
     def all_arguments(self) -> Iterator[Argument]:

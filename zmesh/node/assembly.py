@@ -65,7 +65,7 @@ logger = logging.getLogger("zmesh")
 
 @exported_from("zmesh")
 class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of ``AgentNetwork.info``. ``addresses`` are those that other machines can connect to, best first."""
+    """A node's identity, addresses and discovery status, as returned by ``AgentNetwork.info``."""
 
     node_id: str
     """This node's name."""
@@ -78,7 +78,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: int
     """When the node started, in ms since the epoch. The number increases with each start."""
     addresses: tuple[str, ...]
-    """This node's addresses, each as "tcp://HOST:PORT"."""
+    """The addresses at which other machines can reach this node, best first. The format is "tcp://HOST:PORT"."""
     discovery: dict[str, str]
     """The status of each discovery method."""
     has_authority: bool
@@ -88,27 +88,29 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     has_policy: bool = False
     """Whether an access policy is in force. Without one, every node may do everything."""
     certificate_end_ms: int = 0
-    """When this machine's certificate expires unless it is renewed, in ms since the epoch, or 0 in a simulation."""
+    """The expiry time of this machine's current certificate, in ms since the epoch. It is 0 in a simulation."""
     relays: tuple[str, ...] = ()
     """The relays that forward traffic to this node, for peers that cannot connect directly."""
 
 
-# Free disk space is checked at this multiple of the node's idle timer interval.
+# This is the time between checks of free disk space, as a multiple of ``Timers.idle_interval_s``.
 DISK_CHECK_INTERVALS: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
 # After a failed start, each component gets this long to close.
 ABANDON_STEP_S: Final = 2.0
-# Allow this many heartbeat intervals for an announcement to reach all nodes, in case the first heartbeat is lost.
+# A membership update is assumed to reach all nodes within this many heartbeat intervals, even if one heartbeat is lost.
 SETTLING_HEARTBEATS: Final = 2
 
 
 class Node:
-    """All parts of a node, from joining to leaving.
+    """Creates the components of a node, and manages their life cycle.
 
-    This is the composition root: the only class that knows every component, so its ``_make_*`` methods show what
-    depends on what. ``AgentNetwork`` creates one ``Node`` each time it joins, and forwards the user's calls to the
-    parts that are attributes here. The node itself does little more than manage their life cycle: ``start``, then
-    ``finish`` and ``close`` for a graceful shutdown, or ``abandon`` after a failed start.
+    This is the composition root: the only class that knows every component. Its ``_make_*`` methods show their
+    dependencies. ``AgentNetwork`` creates a ``Node`` each time it joins a mesh, and forwards the user's calls to the
+    components.
+
+    Call ``start`` first. To shut down gracefully, call ``finish`` and then ``close``. If ``start`` fails, call
+    ``abandon``.
     """
 
     def __init__(
@@ -363,7 +365,8 @@ class Node:
             self.plane,
             self.registry,
             self.agent_manager.local,
-            lambda: self.coordination,  # A client creates its coordination on first use.
+            # This is a lambda, because a client creates ``self.coordination`` lazily.
+            lambda: self.coordination,
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
             announce=self.own_record.set_maintenance,
@@ -381,7 +384,7 @@ class Node:
         return self._coordination or self.begin_state()[1]
 
     def begin_state(self) -> tuple[StateHost, Coordination]:
-        """Start shared state and coordination, if ``delays_state`` has postponed them. Call this on the event loop."""
+        """Return the shared state and coordination components, starting them if needed. Call this on the event loop."""
         if self._state_host is None or self._coordination is None:
             load_state()
             self._state_host = self._make_state_host()
@@ -455,13 +458,13 @@ class Node:
             await self.plane.runtime.timers.sleep_intervals(DISK_CHECK_INTERVALS)
 
     async def finish_running_work(self) -> None:
-        """Take no new work, and wait for running calls and jobs, for the configured grace period at most."""
+        """Stop accepting work, and wait up to ``grace_period_s`` for running calls and jobs to finish."""
         await self._grace_period.wait(self.coordination, self.config.grace_period_s)
 
     async def hand_over_jobs(self) -> None:
         """Hand over unfinished jobs to other workers.
 
-        Call this after ``finish_running_work``, even if that was cancelled, and before the user's shutdown code.
+        Call this after ``finish_running_work`` has returned or was cancelled. The user's shutdown code must run later.
         """
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 
@@ -507,7 +510,7 @@ class Node:
             self.home.release()
 
     async def abandon(self) -> None:
-        """Close a node whose start has failed at any step. Parts that never started may fail to close."""
+        """Clean up after a failed start. Errors are only logged, because some components may never have started."""
         self.is_leaving = True
         limit_s = self.plane.runtime.with_min_wait(ABANDON_STEP_S)
         steps = [self._tasks.close, *self._closing_steps(None), self._environment.abort, self.home.release]
@@ -528,7 +531,7 @@ class Node:
             partial(self.agent_manager.groups.close, error),
             partial(self.durable.leave, error),
             partial(self.agent_manager.close, error),
-            # The state host is looked up late, because a client may still create it during the steps above.
+            # This is a lambda, because a client may still create ``_state_host`` while the steps above run.
             lambda: None if self._state_host is None else self._state_host.close(error),
             None if self._lazy_start is None else self._lazy_start.close,
             partial(self.plane.close, leaving),

@@ -1,4 +1,4 @@
-"""Cron schedules: when they are due, and the stored state that starts each occurrence only once. No I/O."""
+"""Computes when cron schedules are due, and tracks past runs so that none starts twice. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from zmesh.errors import UsageError
 from zmesh.functions.jobs.cron_syntax import FORMAT, cron_fields, interval_ms_of, pitfalls_of, zone_of
 
 DAY_MS: Final = 24 * 3600 * 1000
-# This limits the time ranges in ``ScheduleState.spans``. Each outage or clock jump adds a range.
+# This is the maximum number of time ranges in ``ScheduleState.spans``. Each outage or clock jump adds a range.
 MAX_SPANS: Final = 32
 # At most this many missed runs are counted after an outage, because counting them blocks the event loop.
 MAX_COUNTED_SKIPS: Final = 1000
 
 
 class Cron:
-    """A cron expression in a time zone, or a fixed interval. Times are in ms since the epoch. Raises ``UsageError``."""
+    """A schedule: either a cron expression with a time zone, or a fixed interval.
+
+    All times are in ms since the epoch. The constructor raises ``UsageError`` if the schedule is invalid.
+    """
 
     def __init__(self, expression: object, timezone: object) -> None:
         if not isinstance(expression, str):
@@ -38,8 +41,8 @@ class Cron:
             return
         fields = cron_fields(self.expression)
         self.warnings = [f"schedule={self.expression!r:.100} {pitfall}" for pitfall in pitfalls_of(fields)]
-        # cronsim handles daylight saving time only in expressions without a seconds field. So it gets the other five
-        # fields, and ``next_after`` adds the seconds to each minute that it returns.
+        # cronsim handles daylight saving time only in expressions without a seconds field. So use cronsim to find the
+        # matching minutes, and add the seconds separately in ``next_after``.
         self._minutes = " ".join(fields[1:])
         self._seconds = sorted(CronSim(f"{fields[0]} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
         self.next_after(DAY_MS)
@@ -48,7 +51,8 @@ class Cron:
         """Return the first scheduled time after ``time_ms``. Intervals count from the epoch, so all workers agree."""
         if self._interval_ms is not None:
             return (time_ms // self._interval_ms + 1) * self._interval_ms
-        with suppress(CronSimError):  # Each field is valid, so this is a date such as 30 February.
+        # The fields have been validated, so cronsim can fail only on an impossible date, such as 30 February.
+        with suppress(CronSimError):
             for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
                 minute_s = int(minute.timestamp())
                 for second in self._seconds:
@@ -60,10 +64,10 @@ class Cron:
         )
 
     def latest(self, now_ms: int) -> int:
-        """The last occurrence that is not after a time; 0 if there is none.
+        """Return the last scheduled time at or before ``now_ms``, or 0 if there is none.
 
-        This is a binary search over ``next_after``, because cronsim's reverse iteration gives other times around a
-        change of daylight saving time.
+        This does a binary search with ``next_after``. cronsim can iterate backwards, but its backward and forward
+        results disagree around daylight saving time changes.
         """
         lookback_ms = 1000
         while (found_ms := self.next_after(now_ms - lookback_ms)) > now_ms:
@@ -92,9 +96,9 @@ class Cron:
 class ScheduleState(Struct, frozen=True, omit_defaults=True):
     """The state of a function's schedule in the Raft store. The field names are part of the storage format.
 
-    ``spans`` lists the time ranges that are done: no run that is scheduled within them may start. They are sorted and
-    inclusive. Storing only the time of the last run would not be enough: if a clock briefly jumped a year ahead, the
-    schedule would then stop for a year.
+    ``spans`` is a sorted list of inclusive time ranges that have already been handled. The scheduler starts no more
+    runs for those times. Storing only the time of the last run would be fragile: if a clock briefly jumped a year
+    ahead, the schedule would stop for a year.
     """
 
     cron: str

@@ -29,7 +29,8 @@ OVERSIZE: Final = "oversize_message"
 MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
-MAX_CLOSED_SESSIONS: Final = 16_384  # This is the largest possible number of members in a mesh.
+# A node remembers this many closed sessions, which is one per member of the largest possible mesh.
+MAX_CLOSED_SESSIONS: Final = 16_384
 # The search for a peer's address is retried with this backoff.
 SEARCH_BACKOFF: Final = Backoff(1.0, 16.0)
 
@@ -51,7 +52,7 @@ class LinkTable:
         find: Callable[[str], None],
         peer_disconnected: Callable[[str], None],
     ) -> None:
-        """``find`` asks for the address of a node, which arrives through ``set_peer``."""
+        """``find(node_id)`` starts a lookup of a node's address. The result arrives later, in a ``set_peer`` call."""
         self.runtime = runtime
         self._timers = runtime.timers
         self.dispatcher = dispatcher
@@ -72,8 +73,9 @@ class LinkTable:
         self._clock_skews_ms: dict[str, int] = {}
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
-        # ``on_renewed`` is called when either side has abandoned its session while both processes keep running, before
-        # any record of the new session is read. Each side has lost its state for the other, and must request it again.
+        # ``on_renewed`` is called when a session is replaced although neither node has restarted. The nodes have lost
+        # their state about each other, and must request it again. The callbacks run before any record of the new
+        # session is read.
         self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []
         self.on_disconnected: list[Callable[[str], None]] = []
@@ -85,7 +87,7 @@ class LinkTable:
         return list(self.by_node.values())
 
     def link_to_incarnation(self, node_id: str, incarnation: int) -> Link:
-        """The link to this incarnation of a peer, made on first use. A link to an older incarnation is closed."""
+        """Get or create the link to the given incarnation of a peer. Closes any link to an older incarnation."""
         link = self.by_node.get(node_id)
         if link is not None and link.remote_incarnation == 0:
             link.remote_incarnation = incarnation  # The link was created before the incarnation was known.
@@ -96,13 +98,12 @@ class LinkTable:
         return self._new_link(node_id, incarnation)
 
     def link_to_node(self, node_id: str) -> Link:
-        """The link to a node, whatever its incarnation, made on first use. The node's address may not be known yet."""
+        """Get or create the link to a node. This works even before the node's incarnation and address are known."""
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
-        # Session numbers must increase, even across restarts. A process counts up from its incarnation, which is based
-        # on its start time. If each session took the current time instead, and the clock were then set back, the next
-        # process could start with a lower number.
+        # Session numbers must increase, even across restarts. So the counter starts at the node's incarnation, which is
+        # based on the process's start time. A timestamp per session would be unsafe, because the clock can be set back.
         self._last_session += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
@@ -160,7 +161,7 @@ class LinkTable:
             link.connected()
 
     def link_disconnected(self, node_id: str) -> None:
-        """Report a lost connection to the listeners, and to failure detection as a hint that the peer may be down."""
+        """Notify the failure detector and the ``on_disconnected`` callbacks that a peer's connection was lost."""
         self._timers.wake()
         self._peer_disconnected(node_id)
         for callback in self.on_disconnected:
@@ -171,9 +172,9 @@ class LinkTable:
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        Returns True if the frame was only an acknowledgement, and has woken blocked senders. The caller should then
-        read the other available frames before it yields to the event loop. That way, the senders get the credit of all
-        those acknowledgements at once, instead of blocking again after each.
+        Returns True if the frame was a bare acknowledgement that unblocked senders. The caller should then read all
+        waiting frames before it yields to the event loop. Those frames may grant more credit, so the senders will block
+        less often.
         """
         if not self._timers.is_awake:
             self._timers.wake()
@@ -200,11 +201,11 @@ class LinkTable:
         return link.is_waking and not frame.record_groups
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
-        """Count a forbidden frame, and report it once."""
+        """Count a frame that violates the protocol, and report the violation as an incident."""
         self.runtime.refuse(node_id, violation)
 
     def _link_of(self, node_id: str, frame: Frame) -> Link | None:
-        """The link a frame belongs to; None for a frame of a session that is over (docs/spec/03, section 3)."""
+        """Return the link that a frame belongs to, or None if its session has ended (docs/spec/03, section 3)."""
         link = self.link_to_node(node_id)
         sender = frame.sender_session
         inbound = link.inbound
@@ -282,7 +283,7 @@ class LinkTable:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def wake(self, node_id: str) -> None:
-        """Include a peer's link in ``tick``, because the link needs a connection or credit."""
+        """Activate the timers of a peer's link. Call this when the link needs a connection or credit."""
         if node_id in self.by_node:
             self._awake[self.by_node[node_id]] = None
         self._timers.wake()
@@ -327,23 +328,26 @@ class LinkTable:
         self.forget_address(node_id)
 
     def forget_address(self, node_id: str) -> None:
-        """Undo ``set_peer``."""
         self._addresses.pop(node_id, None)
         self._incarnations.pop(node_id, None)
         self._clock_skews_ms.pop(node_id, None)
 
     def forget_sessions(self, node_id: str, reason: str) -> None:
-        """Forget the sessions of a peer whose clock was set back: its new sessions have lower numbers."""
+        """Close the link to a peer, and forget the peer's session numbers.
+
+        This is needed when a peer restarts with its clock set back. Otherwise, its new sessions would look outdated.
+        """
         self.close(node_id, reason)
         self._closed_sessions.pop(node_id, None)
 
     def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
-        """Free the inbound session of a long-absent peer. If the peer ``may_return``, keep it to detect duplicates.
+        """Free the inbound session of a peer that has been absent for a long time, if that is safe.
 
-        There is one exception, because a partly received message can take 64 MiB. A session with such a message is
-        freed if the peer has sent so much that it must have received an acknowledgement. The peer has then discarded
-        the session's first frames, so it cannot resend them and cause duplicates. If the peer returns, its session is
-        rejected, and its senders get ``PeerLost``.
+        If the peer ``may_return``, the session is normally kept to detect duplicates.
+
+        However, a partly received message can occupy 64 MiB. A session that holds one is freed if the peer is known to
+        have received an acknowledgement. Such a peer has discarded its first frames, so it cannot resend the session
+        from the start. If the peer returns, this node rejects the session, and the peer's agents get ``PeerLost``.
         """
         inbound = self._closed_sessions.get(node_id)
         if inbound is None:
@@ -362,7 +366,7 @@ class LinkTable:
         return self._new_link(link.node_id, 0)  # The peer's incarnation is unknown until it responds.
 
     def set_incarnation(self, reason: str) -> None:
-        """Close all links. New sessions are numbered from this node's new, greater incarnation."""
+        """Close all links after this node's incarnation has increased. New session numbers start at that value."""
         self._last_session = max(self._last_session, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):
             self.close(node_id, reason)
@@ -376,18 +380,19 @@ class LinkTable:
             link.leave(PeerLost("this node has left the mesh"))
         self.by_node.clear()
         self._awake.clear()
-        self._addresses.clear()  # Without an address, later links cannot open a socket.
+        # Forget the addresses, so that a link that is created later cannot connect.
+        self._addresses.clear()
 
 
 class AddressFinder:
-    """Asks the control plane for the addresses of peers, once there is something to send to them.
+    """Looks up the addresses of peers on demand, by asking the control plane.
 
-    In a large mesh, the addresses of most members are unknown at first. ``want`` may be called at any rate: the control
-    plane is asked at once, and then with exponential backoff. The search ends when the calls stop.
+    In a large mesh, most addresses are unknown at first. Call ``want`` repeatedly for as long as an address is needed.
+    The first call starts a lookup immediately. Later calls retry the lookup with exponential backoff.
     """
 
     def __init__(self, find: Callable[[str], None], clock: Callable[[], float]) -> None:
-        """``find`` asks the control plane, which reports the address later, or stays silent if the search fails."""
+        """``find(node_id)`` starts an address lookup in the background. A failed lookup is not reported."""
         self._find = find
         self._clock = clock
         self._searches: dict[str, _AddressSearch] = {}

@@ -1,7 +1,8 @@
-"""Each function's statistics for the last hour. Every node reports its own, and a node with a gateway collects them.
+"""Collects each function's statistics for the last hour.
 
-The collector long-polls. A node holds the request until it has something new, so an idle mesh has no traffic and no
-timers for this. Because the collector keeps the totals, they survive the crash or the redeployment of a worker.
+Every node has a ``HistoryReporter``. On a node with a gateway, a ``HistoryCollector`` long-polls these reporters. A
+reporter answers only when it has new data, so an idle mesh needs no polling traffic. The collector stores the totals,
+so they survive when a worker crashes or is redeployed.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from zmesh.registry.registry import Registry
 
 # A busy node reports at this interval, so at most this much of its history is lost when it exits.
 POLL_INTERVAL_S: Final = 5.0
-# A reader waits this long for the first report of each node.
+# ``HistoryCollector.read`` waits at most this long for nodes that have not yet sent any statistics.
 FIRST_REPORT_S: Final = 1.0
 # The collector remembers its read position for this many departed nodes, in case they were only partitioned.
 MAX_DEPARTED: Final = 256
 
 
 class HistoryReporter:
-    """Sends this node's function statistics to collectors. Like the node's other counters, any member may read them."""
+    """Sends this node's function statistics to any member of the mesh that asks for them."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
@@ -42,7 +43,7 @@ class HistoryReporter:
         # The epoch identifies this process. It stays the same if the node's incarnation number changes later, because
         # the statistics survive that change.
         self._epoch = plane.runtime.incarnation
-        # This has the pending long poll of each collector, by node id.
+        # This maps the node id of each ``HistoryCollector`` to its unanswered long-poll request.
         self._held: dict[str, tuple[Outbox, AskHistory]] = {}
         self._changed = asyncio.Event()
         self._recorder.on_change.append(self._on_change)
@@ -91,7 +92,7 @@ class HistoryReporter:
 
 
 class _HistoryCursor:
-    """How far the collector has read one node's statistics."""
+    """The position up to which ``HistoryCollector`` has read one node's statistics."""
 
     def __init__(self) -> None:
         # The epoch identifies the node's process. It is 0 until the node's first report.
@@ -114,7 +115,7 @@ class HistoryCollector:
         self._cursors: dict[str, _HistoryCursor] = {}
         # This maps each node id to the node's incarnation and the task that polls the node.
         self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}
-        # The next reader waits for these nodes to report for the first time.
+        # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._is_started = False
         self._has_functions = False  # Polling starts once the mesh has a function.

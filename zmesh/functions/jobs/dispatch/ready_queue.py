@@ -9,7 +9,7 @@ from zmesh.base.model import MessagePriority
 
 
 class ReadyQueue:
-    """The ids of the jobs that could start now: by priority, and then first in, first out."""
+    """A priority queue of the ids of jobs that are ready to start. Jobs of equal priority are in FIFO order."""
 
     def __init__(self) -> None:
         # This event is set whenever a job is added.

@@ -1,13 +1,14 @@
-"""Records what steps change in their arguments, and makes the same changes in a replay.
+"""Records how a job's steps modify their arguments, and reapplies the changes in a replay.
 
-A step receives the job's own objects, not copies. When it begins, each object in its arguments gets a snapshot, called
-a *baseline*. When the job receives the step's outcome, the differences from the baselines are stored in the step's
-history entry. Concurrent steps share an object's baseline, which is updated after each result, so that each change is
+A step receives the job's own objects, not copies. When a step begins, each object in its arguments gets a snapshot,
+called a *baseline*. When the job receives the step's result, the differences from the baselines are stored in the job's
+history. Concurrent steps share an object's baseline. The baseline is updated after each result, so that each change is
 stored only once.
 
-A difference does not show who made the change. If the job's own code made it, that code makes it again in a replay, and
-nothing needs restoring. If a concurrent step may have made it and has to run again, the change could be applied twice,
-so the job is blocked.
+A recorded change may really have come from other code that ran at the same time:
+
+- The job's own code repeats the change in a replay, so nothing needs restoring.
+- A concurrent step that has to run again could apply the change twice. zmesh blocks the job to prevent that.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-# A synchronous step's thread keeps running after a timeout, and may still change its arguments. A job or step watches
-# at most this many such steps for changes, because each one slows every operation.
+# When a synchronous step times out, its thread keeps running and may still modify the step's arguments. At most this
+# many such steps are monitored for changes, because monitoring slows the job down.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
@@ -57,7 +58,8 @@ class ObjectPatch(msgspec.Struct, array_like=True):
     kind: str
     # These are the numbers of items or attributes in the object before and after the change.
     sizes: tuple[int, int]
-    # If true, the object may be an API client or a cache, so a replay continues even if this patch fails.
+    # If true, a replay skips this patch when it cannot be applied. This is meant for objects such as API clients and
+    # caches.
     is_optional: bool
     edit: bytes = b""
     # If the change could not be encoded, this is the error message, and ``edit`` is empty.
@@ -69,16 +71,16 @@ class RecordedChanges(msgspec.Struct, array_like=True):
     patches: list[ObjectPatch]
     # This is true if another running step also had one of the changed objects in its arguments.
     is_shared: bool
-    # If ``patches`` had to be left out, for example because of their size, this says why.
+    # If the patches could not be stored, this is the reason. For example, they may have been too large.
     problem: str = ""
 
 
 class Unrestorable(Exception):
-    """A replay cannot make the changes that a step has made. The text says why."""
+    """A replay cannot reapply the changes that a step made to its arguments."""
 
 
 class Baseline:
-    """An object in the arguments of running steps, with a snapshot of its contents against which to detect changes."""
+    """A snapshot of an object that was passed to a running step. It is used to detect changes to the object."""
 
     __slots__ = ("contents", "is_optional", "is_shared", "value", "watches")
 
@@ -92,7 +94,10 @@ class Baseline:
 
 
 class WatchedObjects:
-    """The mutable objects that one job or step has passed to its steps, each with a snapshot of its contents."""
+    """Holds snapshots of the mutable objects that were passed as arguments to steps.
+
+    Each job has an instance. So does each step, for its nested steps.
+    """
 
     def __init__(self, parent: WatchedObjects | None) -> None:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
@@ -101,7 +106,7 @@ class WatchedObjects:
         self.parent = parent
 
     def is_shared(self, value: object) -> bool:
-        """Whether concurrent steps have shared an object, in this job or step or an enclosing one."""
+        """Whether ``value`` was passed to concurrent steps, at this level of nesting or an outer one."""
         baseline = self.baselines.get(id(value))
         return (baseline is not None and baseline.is_shared) or (
             self.parent is not None and self.parent.is_shared(value)
@@ -116,22 +121,23 @@ class WatchedObjects:
 
 
 class ArgumentWatch:
-    """Detects, records and restores changes to the arguments of one operation, from its start until ``close``."""
+    """Detects and records changes to the arguments of one step, and reapplies the changes in a replay."""
 
     def __init__(
         self, objects: WatchedObjects, name: str, label: str, arguments: dict[Any, Any], *, may_have_clients: bool
     ) -> None:
         self.has_started = False
         self.has_finished = False
-        # This becomes true when a replay restores a concurrent step's changes to an argument that this step shares.
-        # Some of them may have been made by this step, so running it again could apply them twice.
+        # If true, running this step again is unsafe. A replay has restored changes to an object that this step shares
+        # with another step. This step may have made some of those changes, and would then apply them twice.
         self.is_entangled = False
         self._objects = objects
         self._name = name
         self._label = label
         self._may_have_clients = may_have_clients
         self._paths: dict[Baseline, ObjectPath] = {}
-        # These objects are arguments of abandoned steps, whose threads may still be changing them.
+        # These objects were passed to earlier steps that the job no longer waits for. The threads of those steps may
+        # still be modifying the objects.
         self._inherited: set[Baseline] = set()
         self._present: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
@@ -146,7 +152,7 @@ class ArgumentWatch:
                     self._join(baseline, (other._name, *path))
 
     def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
-        """Return the ``Baseline`` (snapshot) of each value and each nested object, creating any that are missing."""
+        """Return a ``(path, baseline)`` pair for each object reachable from ``pending``. Creates missing baselines."""
         baselines = self._objects.baselines
         found = {}
         for path, value, is_optional in pending:
@@ -169,9 +175,10 @@ class ArgumentWatch:
         baseline.watches[self] = None
 
     def _read(self, value: Any) -> Contents:
-        """Return a snapshot of an object's current contents.
+        """Return a snapshot of an object's contents.
 
-        It is cached until the next ``_changed`` call, because another thread may change the object between two reads.
+        The snapshot is cached until ``_changed`` is called. This keeps repeated reads consistent, even if another
+        thread modifies the object.
         """
         if id(value) not in self._present:
             self._present[id(value)] = value, contents_of(value)
@@ -188,7 +195,10 @@ class ArgumentWatch:
         self.has_started = True
 
     def keep_watching(self) -> None:
-        """Keep watching an abandoned step whose thread still runs, so that later operations record its changes."""
+        """Keep watching the arguments after the job has stopped waiting for this step.
+
+        The step's thread may still modify the arguments. Such changes are recorded with the results of later steps.
+        """
         abandoned = self._objects.abandoned
         if len(self._paths) > len(self._inherited):
             self._is_kept = True
@@ -212,17 +222,20 @@ class ArgumentWatch:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def finish(self, room_bytes: int) -> bytes:
-        """Return the encoded changes that a finished step has made to its arguments.
+        """Mark the step as finished, and return the encoded changes to its arguments.
 
-        If another step has just finished and shares a changed object, only a hash of the changes is returned. The scope
-        calls ``record`` for the actual changes when it delivers this step's outcome.
+        If another finished step shares a changed object, return only a hash of the changes. The caller must then call
+        ``record`` to get the full changes when the job receives this step's result.
         """
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
         return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
 
     def record(self, room_bytes: int, problem: str = TOO_LARGE) -> bytes:
-        """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
+        """Return the encoded changes to the arguments, or empty bytes if nothing has changed.
+
+        Changes that exceed ``room_bytes`` are replaced by their hash. ``problem`` is the error message for that case.
+        """
         changed = self._changed()
         if not changed:
             return b""
@@ -278,7 +291,7 @@ class ArgumentWatch:
                         watch._join(added, (None, watch._added))
 
     def _rebuild_sets(self) -> None:
-        """Refill changed sets in a fixed order, because a set's iteration order depends on how it was filled."""
+        """Refill each changed set in a fixed order, so that the original run and a replay iterate over it alike."""
         for key, (value, contents) in self._present.items():
             baseline = self._objects.baselines.get(key)
             if type(value) is not set or (baseline is not None and baseline.contents == contents):
@@ -286,7 +299,8 @@ class ArgumentWatch:
             members = sorted(contents, key=hash)
             # A shared set is left alone, because another step's thread may be using it.
             if not self._objects.is_shared(value) and len(members) == len(value):
-                # A set remembers where its last ``pop`` ended, even across ``clear``. This resets that position.
+                # In CPython, ``set.pop`` resumes at the hash table slot of the previous pop, even after ``clear``.
+                # Adding and popping 0 resets that position.
                 value.clear()
                 value.add(0)
                 value.pop()
@@ -312,7 +326,7 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
-        # Call this only for its side effect: it caches the restored contents in ``_present`` for ``advance``.
+        # This call is needed only for its side effect. It refreshes the cached snapshots, which ``advance`` reads next.
         self._patches(self._changed())
 
     def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:
@@ -342,9 +356,10 @@ class ArgumentWatch:
 
 
 def _keep_own_values(before: Any, present: Any, target: Any) -> None:
-    """Keep the objects that the job's code assigned while the step ran, instead of their recorded copies.
+    """Preserve object identity when a replay restores a dict or an object's attributes.
 
-    The code may still hold references to them.
+    The job's code may have assigned values while the step ran, and may still hold references to them. Put these values
+    into ``target``, in place of the copies that were decoded from the job's history.
     """
     for key, part in present.items():
         old = token_of(before.get(key, ABSENT))
@@ -358,7 +373,11 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
 
 
 def _keep_own_items(before: Any, present: Any, target: Any) -> None:
-    """Keep the items that the job's code added to a sequence while the step ran, instead of their recorded copies."""
+    """Preserve object identity when a replay restores a sequence.
+
+    The job's code may have added items while the step ran. Put these items into ``target``, in place of the copies that
+    were decoded from the job's history.
+    """
     old_tokens = set(map(token_of, before))
     places: dict[object, deque[int]] = {}
     for index, part in enumerate(target):
@@ -390,7 +409,7 @@ def _key(key: object) -> object:
 
 
 def _private_names(value: object, contents: Contents) -> set[str]:
-    """The attributes of an instance that are not its fields."""
+    """Return the names of the instance attributes that the object's class does not declare as fields."""
     if kind_of(value) not in (ObjectKind.INSTANCE, ObjectKind.OTHER):
         return set()
     return set(contents).difference(fields_of(value) or (), ["__pydantic_extra__"])
