@@ -1,4 +1,4 @@
-"""Machines keep the samples of a vibration sensor. A script fetches them as numpy arrays, and finds the one that hums.
+"""Fetch vibration samples from every machine as numpy arrays, and print each machine's loudest frequency.
 
 zmesh-node --agent examples/telemetry.py       # on each machine with a sensor
 python examples/telemetry.py                   # on any machine of the mesh
@@ -23,7 +23,7 @@ class Recording:
 
 @zmesh.function(concurrency=1)  # The sensor can only make one recording at a time.
 def record(seconds: float = 1.0) -> Recording:
-    """Read the sensor. Put your driver here: this one makes noise with a hum of 50 Hz."""
+    """Simulate a sensor that records noise and a 50 Hz hum. Replace this code to read a real sensor."""
     at = time.time() % 1 + np.arange(int(seconds * RATE_HZ)) / RATE_HZ
     noise = np.random.default_rng().normal(size=(3, at.size))
     return Recording(RATE_HZ, (np.sin(2 * np.pi * 50 * at) + noise).astype(np.float32))
@@ -31,7 +31,7 @@ def record(seconds: float = 1.0) -> Recording:
 
 @zmesh.function
 def loudest_hz(samples: npt.NDArray[np.float32], rate_hz: int) -> float:
-    """The strongest frequency in the samples."""
+    """Return the strongest frequency in the samples."""
     strength = np.abs(np.fft.rfft(samples)).sum(axis=0)
     return float(np.fft.rfftfreq(samples.shape[1], 1 / rate_hz)[strength.argmax()])
 

@@ -1,12 +1,14 @@
-"""Clone: a map of keys and values that every client has a copy of (docs/patterns/clone.md).
+"""Clone: a key-value map that is replicated to every client (docs/patterns/clone.md).
 
 A client loads a snapshot, and then applies the server's numbered updates. The client sends its own changes to the
-server, which applies and publishes them. Two servers can form a failover pair: one is active, and the other keeps a
-replica. The Binary Star pattern decides which is active. (rfc.zeromq.org/spec/12, 12/CHP, P. Hintjens.)
+server, which applies and publishes them. Two servers can form a failover pair: one is active, and the passive one keeps
+a replica. The Binary Star pattern decides which server is active.
 
-There are three backward-compatible extensions. A client subscribes to a private topic, on which a zmesh server confirms
-the subscription. A standby server also requests the keys' lifetimes. Finally, the server deduplicates changes by their
-UUID.
+The protocol is 12/CHP (rfc.zeromq.org/spec/12, P. Hintjens), with three backward-compatible extensions:
+
+- The server confirms each client's subscription, on a topic that is private to that client.
+- A passive server can request each key's time to live.
+- The server deduplicates changes by their UUID.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0
 # This is a server's default limit on keys. A client needs at least a second to load a snapshot of this size.
 MAX_KEYS: Final = 100_000
-# A client that falls further behind than this loses updates, and loads a new snapshot.
+# The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
 MAX_QUEUED_UPDATES: Final = 100_000
 
 # The names of a server's sockets. They listen on three ports in a row.
@@ -65,7 +67,7 @@ CHANGES: Final = "changes"
 
 @exported_from("zmesh.patterns")
 class Changed(NamedTuple):
-    """A key that has changed, with its present value; None if the key was deleted."""
+    """A key that has changed, and its current value."""
 
     key: bytes
     """The key that was set or deleted."""
@@ -171,7 +173,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
             return None
         try:
-            # The machine signals only the first unread change, so check for changed keys before waiting.
+            # Several changed keys cause only one wakeup, so check for unread changes before waiting.
             while not self._machine.changed:
                 if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                     return None
@@ -201,7 +203,10 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
         return self._all_values()
 
     async def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
-        """Set a key for all clients, optionally for only ``lifetime_s``. Raises ``RequestTimeout`` if unconfirmed."""
+        """Set a key for all clients. If ``lifetime_s`` is given, the key expires after that many seconds.
+
+        Raises ``RequestTimeout`` if the server does not confirm the change.
+        """
         await self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
 
     async def delete(self, key: bytes) -> None:
@@ -210,7 +215,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
 
     async def receive(self) -> Changed:
         """Wait for a key to change, and return it with its current value."""
-        # Only one task waits at a time, because the machine signals only once for several changed keys.
+        # Several changed keys cause only one wakeup, so let only one task wait at a time.
         async with self._driver.lock:
             while not self._machine.changed:
                 await self._driver.next()
@@ -343,17 +348,18 @@ def _client_sockets(
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-# The commands of 12/CHP: ICANHAZ requests a snapshot, KTHXBAI ends a snapshot, and HUGZ is a heartbeat.
+# These are the protocol's commands: ICANHAZ requests a snapshot, KTHXBAI ends a snapshot, and HUGZ is a heartbeat.
 ICANHAZ: Final = b"ICANHAZ?"
 KTHXBAI: Final = b"KTHXBAI"
 HUGZ: Final = b"HUGZ"
-# A pair's passive server adds this frame to its snapshot request, to also get each key's time to live.
+# A passive server adds this frame to its snapshot request. The snapshot then includes each key's time to live.
 WITH_PROPERTIES: Final = b"properties"
-# A client's private topic is this byte and its identity. No UTF-8 key starts with this byte.
+# This byte, followed by a client's identity, forms that client's private topic. No UTF-8 key starts with this byte.
 PRIVATE: Final = b"\xff"
 IDENTITY_BYTES: Final = 16
 _NUMBER: Final = struct.Struct(">Q")
-HIGHEST: Final = 2**62  # Sequence numbers never get this high, so such an update is invalid.
+# A valid update has a sequence number below this limit.
+HIGHEST: Final = 2**62
 
 
 class Update(NamedTuple):
@@ -441,12 +447,12 @@ class _OpenChange:
 
 
 class CloneClientMachine(PatternMachine[bool]):
-    """The state machine of a Clone client, which keeps a replica of the server's map in ``values``.
+    """The state machine of a Clone client. It keeps a replica of the server's map in ``values``.
 
-    The only item that it delivers is True, which wakes the user when a call completes or ``changed`` becomes non-empty.
+    The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. It wakes the
+    user's code with ``DeliverItem(True)`` when a call completes, or when ``changed`` gets its first key.
 
-    The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. ``identity``
-    is 16 random bytes. With ``is_standby``, the client belongs to a pair's passive server, and also tracks lifetimes.
+    ``identity`` is 16 random bytes. A passive server sets ``is_standby`` to also replicate the keys' expiry times.
     """
 
     def __init__(
@@ -463,7 +469,8 @@ class CloneClientMachine(PatternMachine[bool]):
     ) -> None:
         self.state = STATES.first
         self.values: dict[bytes, bytes] = {}
-        self.expires_at: dict[bytes, float] = {}  # Only a standby tracks expiry times.
+        # This is filled only if ``is_standby`` is set.
+        self.expires_at: dict[bytes, float] = {}
         # This is an ordered set of the changed keys that have not been reported to the user yet.
         self.changed: dict[bytes, None] = {}
         self.number = 0  # This is the sequence number of the last update.
@@ -482,7 +489,7 @@ class CloneClientMachine(PatternMachine[bool]):
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
         self._asked_at = self._repeat_at = self._silent_at = self._refresh_at = 0.0
         self._resend_at = math.inf
-        # The deadlines of the calls that are waiting for the first snapshot, by ticket (the id of a call).
+        # These calls are waiting for the first snapshot. The dict maps each call's id (its ticket) to its deadline.
         self._waiting: dict[int, float] = {}
         self._changes: dict[bytes, _OpenChange] = {}
 
@@ -546,13 +553,13 @@ class CloneClientMachine(PatternMachine[bool]):
                 change.give_up_at = now + self._timeout_s
 
     def backlog_bytes(self, socket: str) -> float:
-        """Do not limit snapshots: they are only as large as the map, which the client holds anyway."""
+        """Return a socket's buffer limit. Snapshots are unlimited, since the client stores the whole map anyway."""
         return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
-        """Load a new snapshot after the driver has dropped updates.
+        """Load a new snapshot, because the receive buffer has overflowed and updates were dropped.
 
-        A client that replicates only a subtree would not notice the loss: gaps in its sequence numbers are normal.
+        Sequence numbers do not always reveal the loss: a client that replicates only a subtree sees gaps all the time.
         """
         return self._reload(now) if socket == update_socket(self._server) else []
 
@@ -609,7 +616,7 @@ class CloneClientMachine(PatternMachine[bool]):
         return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
 
     def _reload(self, now: float) -> list[Effect[bool]]:
-        """Request a new snapshot on a new connection, because the old one may still deliver an earlier snapshot."""
+        """Reconnect, and request a new snapshot. Reconnecting discards any earlier snapshot that is still arriving."""
         self._change_state(CloneClientEvent.STALE)
         return [ReopenSocket(snapshot_socket(self._server)), *self._load(now)]
 
@@ -668,8 +675,8 @@ class CloneClientMachine(PatternMachine[bool]):
         if update.number <= self.number:
             return done
         if self._follows_gap(update):
-            # Updates were lost, so schedule a new snapshot. It is not requested at once, because gaps may trigger only
-            # one snapshot per heartbeat interval.
+            # Updates were lost, so schedule a new snapshot. To limit the server's load, leave one heartbeat interval
+            # between snapshot requests.
             self._refresh_at = min(self._refresh_at, self._asked_at + self._pulse.heartbeat_s)
         self.number = update.number
         return [*self._apply(now, update), *done]
@@ -725,7 +732,7 @@ class CloneClientMachine(PatternMachine[bool]):
 # -- the server's machine ----------------------------------------------------------------------------------------------
 
 HEARTBEAT_S: Final = 1.0
-# The server sends this many keys of a snapshot, which takes about 20 ms, before it serves other clients.
+# The server sends a snapshot in pages of this many keys, and serves other clients in between. A page takes about 20 ms.
 SNAPSHOT_PAGE: Final = 2000
 MAX_REMEMBERED: Final = 10_000  # The server deduplicates this many recent changes.
 
@@ -749,7 +756,8 @@ class CloneServerMachine(PatternMachine[Any]):
         self._expiries: list[tuple[float, bytes]] = []
         # The UUIDs of recently applied changes, which are used to detect duplicates.
         self._applied: OrderedDict[bytes, None] = OrderedDict()
-        self._snapshots: dict[bytes, Iterator[SendMessage]] = {}  # Holds the unsent rest of each client's snapshot.
+        # This maps each client to the snapshot messages that have not been sent yet.
+        self._snapshots: dict[bytes, Iterator[SendMessage]] = {}
         self._number = 0
         self._heartbeat_at = 0.0
 
@@ -871,8 +879,8 @@ class CloneServerMachine(PatternMachine[Any]):
 
 # -- the machine of a server that has a peer ---------------------------------------------------------------------------
 
-# A passive server keeps each client's change in case it must take over. It forgets the change if the active server is
-# still alive this long afterwards, because the active server should have applied or dropped the change by then.
+# A passive server keeps each client's change for at least this long, in case it must take over. If the active server is
+# still alive after this time, it is assumed to have handled the change.
 UNCONFIRMED_S: Final = 1.0
 
 
@@ -900,7 +908,7 @@ class _PendingChanges:
             self._remove(next(iter(self._changes)))
 
     def confirm(self, now: float, frames: Frames) -> None:
-        """Forget the changes that the active server has handled, given one of its updates or heartbeats."""
+        """Forget the changes that the active server has handled. ``frames`` is that server's update or heartbeat."""
         update = decode_update(frames)
         if update is not None and update.uuid:
             self._published[update.uuid] = None
@@ -953,7 +961,7 @@ class ClonePairMachine(PatternMachine[Any]):
             return self._switch_role(now, self.star.receive(now, socket, frames))
         effects: list[Effect[Any]] = []
         if now >= self.star.next_deadline():
-            # This process may have been suspended, in which case it must step down before it serves a client.
+            # Handle the overdue timeout first. If this process was suspended, the other server may have taken over.
             effects = self._switch_role(now, self.star.handle_timeout(now))
         if not self.is_active:
             self._track_pending(now, socket, frames)
@@ -995,7 +1003,7 @@ class ClonePairMachine(PatternMachine[Any]):
         elif socket == update_socket(0):
             self._pending.confirm(now, frames)
         elif socket == snapshot_socket(0):
-            # The snapshot may already include the pending changes. It has no UUIDs to tell which, so drop them all.
+            # A snapshot has no UUIDs, so it is unknown which pending changes it includes. Drop all pending changes.
             self._pending.clear()
 
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:

@@ -1,8 +1,9 @@
 """Last-value cache: late subscribers get the last message of each topic first (docs/patterns/last-value.md).
 
-The cache is a proxy between unmodified publishers and their subscribers. A new ``NumberedSubscriber`` gets the last
-values privately. For a new plain SUB socket, they are republished to all subscribers of the topic, as in the Guide. (P.
-Hintjens, The ZeroMQ Guide, chapter 5, "Last Value Caching".)
+The cache is a proxy between ordinary publishers and their subscribers. When a ``NumberedSubscriber`` joins, only that
+subscriber gets the cached messages. When a plain SUB socket joins, all subscribers of the topic get them again.
+
+See "Last Value Caching" in chapter 5 of The ZeroMQ Guide, by P. Hintjens.
 """
 
 from __future__ import annotations
@@ -67,8 +68,9 @@ class _LastValueCache(Listener[None]):
 class LastValueCache(_LastValueCache, BlockingService[None]):
     """A proxy that sends each new subscriber the last message of every topic. Call ``run`` to serve.
 
-    The cache connects to the PUB sockets at ``sources`` with ``source_options``, and listens at ``endpoint`` with
-    ``options``. It keeps up to ``max_topics`` topics, and ``kept_bytes`` of messages for retransmission.
+    The cache connects to the publishers at ``sources``, using the socket options ``source_options``. It listens for
+    subscribers at ``endpoint``, using ``options``. It caches up to ``max_topics`` topics. It also keeps ``kept_bytes``
+    bytes of messages for retransmission.
     """
 
 

@@ -71,8 +71,8 @@ import zmesh
 
 # -- the other stores: three servers each, on loopback -----------------------------------------------------------------
 
-# The etcd client from ``harness.rivals`` writes pre-encoded requests to the leader. PySyncObj is embedded in the
-# process that uses it, so the leader's process is also its client.
+# The etcd client from ``harness.rivals`` sends pre-encoded requests to the leader. PySyncObj is a library without a
+# separate client, so the leader's process makes the writes itself.
 
 KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # PySyncObj's variants
 PYSYNCOBJ = Rival(
@@ -272,7 +272,7 @@ def profile_writes(job: Job) -> None:
 
 @node
 async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Profile one node. The client node is profiled while it writes, and a voter until it is told to stop."""
+    """Profile one node. The client node stops after its writes. A Raft voter stops when ``channel`` tells it to."""
     is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
         await run_concurrently(writing(network, job), job, job.warmup)
@@ -362,7 +362,7 @@ def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
 
 
 def measure_killed(job: Job) -> Measured:
-    """Repeatedly kill the leader while a fourth process writes, and measure each outage."""
+    """Repeatedly kill the Raft leader while a separate client process writes, and measure each outage."""
     outages_ns = []
     with Group.of(job) as group:
         client = group.start(len(group.processes), "state.persistent")
@@ -479,7 +479,7 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
 
 
 def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
-    """Yield the contenders of the named systems."""
+    """Yield a ``Contender`` for each variant of etcd and PySyncObj. ``names`` selects the systems."""
     if "etcd" in names:
         client = "rival.etcd" if job.in_flight > 1 else "state.etcd_one"
         one = replace(job, role=client, subscribers=1)
@@ -493,7 +493,7 @@ def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iter
 
 
 def zmesh_only(measure: Measure, job: Job, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
-    """Yield the contenders of a case that measures only zmesh."""
+    """Yield one ``Contender`` per event loop, for a benchmark that measures only zmesh."""
     for loop in loops:
         ours = scaled(replace(job, loop=loop), options.scale)
         yield Contender("zmesh", f"{job.pattern or 'defaults'},{loop}", partial(measure, ours), loop)

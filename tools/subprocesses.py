@@ -1,8 +1,8 @@
-"""Ends the subprocesses of the user's code when their worker or node ends, however it ends. This needs Linux.
+"""Terminates the subprocesses that the user's code leaves behind when a worker or node exits or crashes. Linux only.
 
 The worker or node *marks* itself by setting an unused resource limit to a random number. All its descendants inherit
 that number, even in a new session or with an empty environment. A *guard* process holds a pipe to the worker or node.
-When the pipe closes, the guard ends every process that has the mark.
+When the pipe closes, the guard terminates every process that has the mark.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from zmesh.base.process.portability import mark_descendants, signal_marked
 
 # A process has this long to exit after SIGTERM, before it gets SIGKILL.
 TERMINATE_S: Final = 1.0
-# The guard waits this long for killed processes to disappear. A process that waits for a hung disk may take longer.
+# After SIGKILL, wait at most this long for the processes to exit. A process that is stuck in disk I/O may take longer.
 KILL_S: Final = 5.0
 # Once Python is exiting, the processes of ``multiprocessing`` have this long to finish.
 POOL_EXIT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
-# The guard process starts as a shell, which needs little memory. It runs Python only after the pipe has closed.
+# This shell waits for EOF on its standard input, and then runs its arguments as a command. A waiting shell needs much
+# less memory than a waiting Python process.
 GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _ || exec "$@"', "zmesh-guard")
 # This shell runs its arguments as an orphan process with the same standard input, and prints the orphan's pid.
 DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null & echo $!', "sh")
@@ -38,9 +39,12 @@ GUARD_PROGRAM: Final = (
 
 
 def start_guard(*, detached: bool = False) -> None:
-    """Start the guard process, if the system supports it. Call this before the user's code is imported.
+    """Start a *guard* process, which terminates this process's descendants after this process exits.
 
-    A detached guard is not a child, so ``os.wait`` in the user's code does not wait for it. An ancestor must reap it.
+    Call this before importing the user's code. It does nothing on unsupported systems.
+
+    With ``detached``, the guard runs as an orphan, so that ``os.wait`` in the user's code does not wait for it. An
+    ancestor of this process must then reap the guard.
     """
     mark = mark_descendants()
     if mark is None:
@@ -70,9 +74,9 @@ def start_guard(*, detached: bool = False) -> None:
 
 
 def limit_wait_for_pools() -> None:
-    """Kill the processes of ``multiprocessing`` after ``POOL_EXIT_S``.
+    """Kill all ``multiprocessing`` children after ``POOL_EXIT_S``. Call this just before exiting.
 
-    Call this last. At exit, Python would otherwise wait for them, however long their tasks take.
+    Python waits for these children when it exits, so a long task could delay the exit indefinitely.
     """
     multiprocessing = sys.modules.get("multiprocessing")
     for child in multiprocessing.active_children() if multiprocessing else ():
@@ -82,9 +86,9 @@ def limit_wait_for_pools() -> None:
 
 
 def end_marked(mark: int, owner: int) -> None:
-    """End all processes that have inherited ``mark``, except ``owner``, the process that started the guard.
+    """Terminate all processes that have inherited ``mark`` from the process ``owner``. See ``mark_descendants``.
 
-    The owner may still be running: it also closes the guard's pipe when it re-executes itself to set its hash seed.
+    The owner itself is spared, because this function also runs when the owner merely restarts itself with ``exec``.
     """
     spared = (owner, os.getpid())
     signal_marked(mark, signal.SIGTERM, spared)

@@ -145,7 +145,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Shared state, coordination and jobs are imported on first use: see ``zmesh/state/lazy_start.py``."""
+        """Import the names for shared state, coordination and jobs on first use. See ``zmesh/state/lazy_start.py``."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return find(name, _LATE_MODULES)

@@ -1,4 +1,4 @@
-"""A durable job that opens the discussion, lets an agent of the OpenAI Agents SDK write, and asks for approval."""
+"""A durable job that collects the team's notes, drafts a report with the OpenAI Agents SDK, and asks for approval."""
 
 import asyncio
 

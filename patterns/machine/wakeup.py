@@ -1,4 +1,4 @@
-"""The file descriptor that tells a user's event loop when to call a blocking pattern."""
+"""A file descriptor that lets the user's own event loop wait until a synchronous client or server has work to do."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class WakeupDescriptor:
         self._is_closed = True
         with suppress(OSError):
             self._user_end.send(b"\0")
-        # The garbage collector may call this method on any thread.
+        # The garbage collector may call ``close`` on the polling thread, and a thread cannot join itself.
         if self._thread is not threading.current_thread():
             self._thread.join()
         self._user_end.close()
@@ -73,7 +73,7 @@ class WakeupDescriptor:
         while not self._is_closed:
             descriptors, deadline = self._watched
             wait_s = min(max(deadline - time.monotonic(), 0.0), MAX_POLL_S)
-            # Polling may fail if the driver has closed a socket meanwhile. An unnecessary wakeup is harmless.
+            # Polling fails if another thread has just closed a socket. The resulting spurious wakeup is harmless.
             with suppress(OSError, zmq.ZMQError):
                 ready = zmq.zmq_poll([(each, POLLIN) for each in (own, *descriptors)], math.ceil(wait_s * 1000))
                 if own in dict(ready):

@@ -18,7 +18,8 @@ from zmesh.base.public import exported_from
 
 MINUTE_MS: Final = 60_000
 KEPT_MINUTES: Final = 60
-MAX_SERIES: Final = 1000  # A function has one series for its calls, and one for its jobs.
+# At most this many time series are kept. A function has one series for its calls, and one for its jobs.
+MAX_SERIES: Final = 1000
 QUEUE_SAMPLE_S: Final = 1.0  # A busy function's mailbox is sampled at this interval.
 # The histogram's buckets cover 10 us to two days. A bucket's midpoint is within 10 % of every duration in it.
 BUCKET_RATIO: Final = 2**0.25
@@ -58,7 +59,7 @@ class FunctionHistory(Struct, frozen=True, kw_only=True):
     hour_p95_ms: float | None
     """The 95th percentile of the duration over the whole hour."""
     missing_nodes: list[str]
-    """Workers that are unreachable or run an earlier version, so that the numbers may be too low."""
+    """The nodes whose statistics may be missing, because they are unreachable or run an older version of zmesh."""
 
 
 class MinuteRecord(Struct, array_like=True):
@@ -82,8 +83,9 @@ class MinuteRecord(Struct, array_like=True):
 class SeriesRecorder:
     """Records the calls or the job attempts of one function on one node.
 
-    ``record`` runs for every call, so it only increments a histogram bucket. ``_refresh`` does the slower work, such as
-    starting a new minute. It runs once per second under load, and on the first change after each read.
+    ``record`` runs for every call, so it only increments a histogram bucket. Slower work, such as starting a new
+    minute, is left to ``_refresh``. That method runs once per second under load, and on the first change after
+    ``mark_read``.
     """
 
     def __init__(self, key: SeriesKey, owner: HistoryRecorder) -> None:
@@ -98,7 +100,10 @@ class SeriesRecorder:
         self._sampled_queues: dict[object, Callable[[], int]] = {}  # The keys are the queues' owners.
 
     def record(self, began: float, deadline: float | None = None) -> None:
-        """Count a call or attempt that has just ended. A missed deadline is an error. Times come from ``clock``."""
+        """Record the duration of a call or attempt that has just ended. Count it as an error if it missed ``deadline``.
+
+        Both arguments are times on ``self.clock``.
+        """
         now = self.clock()
         if now >= self._refresh_at:
             self._refresh()
@@ -122,7 +127,7 @@ class SeriesRecorder:
         self.set_queued(self._queued + change)
 
     def add_sampled_queue(self, owner: object, length: Callable[[], int]) -> None:
-        """Include a queue that changes too often for ``set_queued``."""
+        """Track a queue by calling ``length()`` periodically. For a busy queue, this is cheaper than ``set_queued``."""
         self._sampled_queues[owner] = length
 
     def remove_sampled_queue(self, owner: object) -> None:
@@ -167,7 +172,7 @@ class HistoryRecorder:
         self._series: dict[SeriesKey, SeriesRecorder] = {}
 
     def series(self, function: str, kind: WorkKind) -> SeriesRecorder:
-        """Return the recorder of a series. Once there are ``MAX_SERIES``, new series are recorded but never read."""
+        """Return the recorder for a function's calls or jobs. Only the first ``MAX_SERIES`` recorders are reported."""
         key = function, kind
         series = self._series.get(key)
         if series is None:
@@ -209,7 +214,7 @@ class _MinuteTotal:
         self.durations: Counter[int] = Counter()
         self.errors = 0
         self.queue_peak = 0
-        # Only jobs use this field. Their queue length carries over until a worker reports a new length.
+        # This is the job queue's last reported length. It also applies to later minutes that have no report.
         self.queue_last = 0
 
 
@@ -220,7 +225,11 @@ class HistoryTotals:
         self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # The inner keys are minutes.
 
     def add(self, minute: int, record: MinuteRecord, previous: MinuteRecord | None) -> None:
-        """Add the difference between a record and ``previous``, the last record of the same node and series."""
+        """Add ``record`` to the totals for ``minute``.
+
+        ``previous`` is the node's preceding record for this function. If both records cover the same minute, only their
+        difference is added.
+        """
         key = record.function, record.kind
         if key not in self._series and len(self._series) >= MAX_SERIES:
             return
@@ -240,7 +249,7 @@ class HistoryTotals:
             del minutes[min(minutes)]
 
     def prune(self, now_minute: int, served: Collection[str]) -> None:
-        """Forget the functions that are not served, and have no record in the last hour."""
+        """Forget each function that has had no activity for an hour, unless it is in ``served``."""
         for key, minutes in list(self._series.items()):
             if key[0] not in served and max(minutes) <= now_minute - KEPT_MINUTES:
                 del self._series[key]

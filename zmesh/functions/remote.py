@@ -43,9 +43,9 @@ PackLater = Callable[[], Awaitable[bytes]]
 
 
 class CallBackend(Protocol):
-    """Calls one function with encoded arguments, through this process's node or the node that a client is attached to.
+    """Sends encoded calls to one remote function. Nodes and clients have separate implementations.
 
-    ``callee`` decodes the results, and lists the remote exceptions that are re-raised with their original classes.
+    ``callee`` decodes the results. It also lists the exception classes that are re-raised in the caller.
     """
 
     callee: Callee
@@ -63,15 +63,18 @@ class CallBackend(Protocol):
         """Yield a stream's items. ``payload`` is the encoded arguments, or a coroutine function that returns them."""
 
     async def call_in_map(self, payload: bytes) -> Any:
-        """Make one call for ``map``, and return its result, or a stream's items as a list.
+        """Make one call for ``map``, and return the result. For a generator, return a list of its items.
 
-        Run each such call in its own task. Its wait for a concurrency slot has no timeout.
+        Run this method in its own task. It waits for a concurrency slot without a timeout.
         """
 
     async def call_all(self, payload: bytes) -> dict[str, Any]: ...
 
     async def spawn(self, job_id: str | None, payload: bytes, as_step: Callable[[], Step], /) -> tuple[str, bool]:
-        """Return the job's id, and whether it is new. ``as_step`` identifies the spawn in a parent job's history."""
+        """Start a job, and return ``(job_id, is_new)``.
+
+        If the caller is itself a job, ``as_step()`` returns the step that identifies this call in the caller's history.
+        """
 
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend: ...
 
@@ -80,7 +83,7 @@ class CallBackend(Protocol):
 
 
 class BaseRemote(FunctionProxy, RemoteFunction):
-    """The base class of ``Remote`` and ``RemoteStream``, which encodes calls and passes them to a backend."""
+    """Encodes calls, and passes them to a backend. This is the base class of ``Remote`` and ``RemoteStream``."""
 
     def __init__(self, backend: CallBackend) -> None:
         """Internal. Only zmesh creates these objects."""
@@ -113,7 +116,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
         try:
             return await self._backend.call(payload)
         except Exception as error:
-            # The request's frames and the error form a reference cycle, which would keep the caller's frames alive.
+            # Break the reference cycle between the error and its traceback, so that the stack frames can be freed.
             release_locals(error)
             raise
 
@@ -170,10 +173,11 @@ class BaseRemote(FunctionProxy, RemoteFunction):
 
 @exported_from("zmesh")
 class Remote(BaseRemote, Generic[P, R]):
-    """A proxy for a remote function, from ``mesh.remote``. Call it like the function, and await the result.
+    """A proxy for a remote function, returned by ``mesh.remote``. Call it like the function, and await the result.
 
-    A call raises ``InvalidArguments``, ``UnknownFunction``, ``RequestTimeout``, ``PeerLost``, an exception in the
-    function's ``raises``, or ``HandlerFailed`` for any other exception.
+    Exceptions that the function declares in ``raises`` are re-raised in the caller. Its other exceptions become
+    ``HandlerFailed``. A call can also raise ``InvalidArguments``, ``UnknownFunction``, ``RequestTimeout`` or
+    ``PeerLost``.
     """
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -193,17 +197,19 @@ class Remote(BaseRemote, Generic[P, R]):
         return self._map(_checked_columns(columns), fixed)
 
     async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, R | Exception]:
-        """Call every worker of the function. Returns the result or the error of each, by the name of its node.
+        """Call the function on every worker. Returns a dict that maps each node's name to its result or exception.
 
-        Several workers on one node are named ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no worker.
+        If a node has several workers, their keys are ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no
+        worker.
         """
         return await self._all(args, kwargs)
 
     async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Start a job with these arguments. The function needs ``@zmesh.function(durable=True)``.
 
-        If a job spawns other jobs, a replay returns the same child jobs. Of the options of ``remote``, ``priority``,
-        ``delay_s``, ``start_at`` and ``time_limit_s`` apply.
+        To configure the job, pass ``priority``, ``delay_s``, ``start_at`` or ``time_limit_s`` to ``remote``.
+
+        A job can spawn child jobs. When the parent is replayed, ``spawn`` returns the existing children.
 
         Returns:
             A handle, whose ``result()`` waits for the job. The job is already stored, so this process may exit.
@@ -230,7 +236,7 @@ class Remote(BaseRemote, Generic[P, R]):
         return await self._spawn(checked_id(job_id), args, kwargs)
 
     def job(self, job_id: str) -> Job[R]:
-        """Return a handle to the job with this id, without checking that it exists. Raises ``UsageError``."""
+        """Return a handle to a job, without checking that the job exists. Raises ``UsageError`` for a malformed id."""
         return self._job_handle(job_id)
 
 
@@ -246,7 +252,7 @@ class RemoteStream(BaseRemote, Generic[P, R]):
         return self._map(_checked_columns(columns), fixed)
 
     async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
-        """Read the stream of every worker. Returns the list of items or the error of each, by the name of its node."""
+        """Run the generator on every worker. Returns a dict that maps node names to lists of items or to exceptions."""
         return await self._all(args, kwargs)
 
 
@@ -263,7 +269,10 @@ class NamedRemote(Remote[..., Any]):
 
 @exported_from("zmesh")
 class NamedCall(Coroutine[Any, Any, Any]):
-    """A call by name. Await its result, or read its items with ``async for``. Awaiting a stream returns a list."""
+    """A call of a ``NamedRemote``. Await it to get the function's result.
+
+    If the function is a generator, iterate with ``async for``, or await the call to get all items as a list.
+    """
 
     def __init__(self, remote: BaseRemote, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._remote = remote
@@ -296,7 +305,7 @@ class NamedCall(Coroutine[Any, Any, Any]):
 
 
 def remote_for(backend: CallBackend) -> BaseRemote:
-    """Create the proxy that fits what is known about the backend's function."""
+    """Create a ``RemoteStream`` for a generator, a ``NamedRemote`` if only the name is known, or else a ``Remote``."""
     if backend.callee.signature is None and backend.callee.info is None:
         return NamedRemote(backend)
     return RemoteStream(backend) if backend.callee.is_stream else Remote(backend)
@@ -305,7 +314,7 @@ def remote_for(backend: CallBackend) -> BaseRemote:
 async def retry_in_job(
     backend: CallBackend, error: Exception, to: int | Capability, elapsed_s: float, call: Callable[[], Awaitable[R]]
 ) -> R:
-    """Inside a job, retry a failed call while its function has no worker. Outside a job, raise the error."""
+    """Retry ``call`` until the called function has a worker. If the caller is not a job, raise ``error`` instead."""
     job = RUNNING_JOB.get()
     if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
         raise error from None

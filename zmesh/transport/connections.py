@@ -1,10 +1,11 @@
-"""Chooses the transport to each peer: ZeroMQ, a Unix socket within a machine and user, or TLS if both choose it.
+"""Chooses the transport to each peer: a Unix socket, TLS or ZeroMQ.
 
-``PeerTransport`` is the connection to one peer. It first tries a *direct connection*, which the event loop reads
-itself: a Unix socket, or else TLS. If neither works, it uses ZeroMQ, and retries the direct connection from time to
-time. Frames stay in order when it switches: a marker sent over ZeroMQ tells the peer when to continue with the direct
-connection (``DealerTransport.send_marker``). After a connection has broken, the session above resends all
-unacknowledged frames.
+A Unix socket requires that both nodes run on the same machine as the same user. TLS requires that both nodes enable it.
+These two are called *direct connections*, because the event loop reads them without ZeroMQ.
+
+``PeerTransport`` tries a direct connection first. If that fails, it uses ZeroMQ, and periodically tries again. To keep
+frames in order when it switches, it sends a *marker* as its last ZeroMQ frame. The peer reads the direct connection
+only after that marker. If a connection breaks, the link resends all unacknowledged frames.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ class PeerTransport:
             self._open_dealer()
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close the connection. Frames not sent within ``linger_ms`` are dropped; the session still has them."""
+        """Close the connection. Frames that are still unsent after ``linger_ms`` are left for the link to resend."""
         self.is_open = False
         if self._opened.get(self._peer_fingerprint) is self:
             del self._opened[self._peer_fingerprint]
@@ -195,8 +196,8 @@ class PeerTransport:
 
     def _try_again(self) -> None:
         if not self.is_connected:
-            # Report the disconnection again, so that the node checks again whether the peer is alive. At the first
-            # check, a dying peer's port may still have been open.
+            # Report the disconnection again, to make the node recheck whether the peer is alive. A peer that was just
+            # exiting may have looked alive the first time.
             self._disconnected()
             if not self.is_open or self._direct is not None:
                 return
@@ -221,8 +222,8 @@ class PeerTransport:
             if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
                 self._direct_ended()
                 return
-            # The marker is the last frame over ZeroMQ, and tells the peer to switch. The DEALER stays open until the
-            # peer has received it. If the DEALER breaks first, both connections are closed.
+            # ``marker`` is the last frame sent over ZeroMQ. It tells the peer to start reading the direct connection.
+            # The DEALER stays open until the peer has received that frame.
             self._use_direct(direct)
         else:
             self._dealer.close()
@@ -279,7 +280,7 @@ class PeerTransport:
             try:
                 self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
             except OSError:
-                # No file descriptor is free. The next send calls ``open`` again, which raises the error if it persists.
+                # No file descriptor is free. The next send will reopen this transport, and raise if that fails too.
                 self.close()
 
     def _dealer_connected(self) -> None:
@@ -288,8 +289,8 @@ class PeerTransport:
 
     def _dealer_disconnected(self) -> None:
         if self._uses_direct:
-            # The DEALER broke during the switch to the direct connection, so its last frame, the marker, may be lost.
-            # The peer does not read the direct connection until it has the marker, so close that connection too.
+            # The DEALER broke while this transport was switching to the direct connection. The frame that tells the
+            # peer to switch may be lost. The peer would then never read the direct connection, so close it too.
             self._direct_ended()
         else:
             self._disconnected()
@@ -323,9 +324,10 @@ class NodeTransports:
         timeout_scale: float = 1.0,
         relays: RelayThread | None = None,
     ) -> None:
-        """Wrap the node's bound sockets. Each sender is recorded in ``plane_state``, for the failure detector.
+        """Wrap the node's bound sockets. ``tls_socket`` listens for TLS connections from other machines.
 
-        ``tls_socket`` is a listening socket, on which other machines connect over TLS.
+        Whenever a peer sends data, that peer is noted in ``plane_state``. This tells the failure detector that the peer
+        is alive.
         """
         # Use ``monotonic`` to time acknowledgements, because uvloop's ``loop.time`` has only millisecond resolution.
         # The wall clock stays in nanoseconds, because a wrapper that converts the unit would cost an extra call.
@@ -372,7 +374,7 @@ class NodeTransports:
         )
 
     def new_inbound(self, receiver: FrameReceiver) -> NodeInbound:
-        """Create the receivers at the ROUTER, the Unix socket and the TLS port."""
+        """Create the listeners that pass incoming frames to ``receiver``: for ZeroMQ, Unix sockets and TLS."""
         if not self._uses_unix and self._tls_socket is None:
             return NodeInbound(RouterInbound(self._loop, self._router, receiver, self._plane_state))
         connections = IncomingConnections(self._loop, self._context, receiver, self._plane_state, self._incidents)
@@ -388,7 +390,7 @@ class NodeTransports:
         return NodeInbound(router, *listeners, connections)
 
     def new_publish_socket(self, receiver: SubscriberReceiver) -> NodePublishSocket:
-        """Create the publish socket over the XPUB and the Unix socket."""
+        """Create a publisher that sends over both the XPUB socket and Unix sockets."""
         return NodePublishSocket(XpubSocket(self._loop, self._xpub, receiver), self._subscribers, receiver)
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SubscribeSocket:
@@ -431,10 +433,10 @@ class NodePublishSocket:
 
 
 class ChosenSubscription:
-    """Implements ``SubscribeSocket``: over the publisher's Unix socket if it runs on this machine, else over a SUB.
+    """A ``SubscribeSocket`` that uses a Unix socket for a local publisher, and a ZeroMQ SUB socket otherwise.
 
-    Messages that are published during a switch may arrive twice or not at all. They are numbered, so the subscriber can
-    request the missing messages (``messaging/protocol/topics.py``).
+    While it switches between the two sockets, messages may be duplicated or lost. Messages are numbered, so the
+    subscriber can request the lost ones (``messaging/protocol/topics.py``).
     """
 
     def __init__(
@@ -467,7 +469,6 @@ class ChosenSubscription:
             self._use_socket()
 
     def subscribe(self, topic: bytes) -> None:
-        """Subscribe to a topic."""
         self._topics[topic] = None
         if self._unix is not None and self._is_unix_accepted:
             self._unix.subscribe(topic)
@@ -483,7 +484,6 @@ class ChosenSubscription:
             self._socket.unsubscribe(topic)
 
     def close(self) -> None:
-        """Close the connection."""
         if self._timer is not None:
             self._timer.cancel()
         if self._unix is not None:
@@ -547,21 +547,19 @@ class ChosenSubscription:
 
 
 def _ignore() -> None:
-    """Do nothing. This fills a ``UnixConnection`` callback that only point-to-point connections need."""
+    """Do nothing. Subscriptions pass this function for a ``UnixConnection`` callback that they do not need."""
 
 
 class NodeInbound:
-    """Implements ``Inbound`` with all receivers of this node."""
+    """An ``Inbound`` that starts and closes all of this node's listeners together."""
 
     def __init__(self, *inbounds: Inbound) -> None:
         self._inbounds = inbounds
 
     def start(self) -> None:
-        """Start reading."""
         for inbound in self._inbounds:
             inbound.start()
 
     def close(self) -> None:
-        """Stop reading."""
         for inbound in self._inbounds:
             inbound.close()

@@ -1,4 +1,4 @@
-"""Keeps one agent that does not consume its published messages from stalling a group for all others."""
+"""Detects slow subscribers, so that one stuck agent does not stall its whole group."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from zmesh.messaging.runtime import NodeRuntime
 # An agent may stall a publisher for this long. The limit must be below ``LAG_LIMIT_S``, after which the publisher stops
 # waiting for the whole node. The other agents of the node would then miss messages too.
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
-BEHIND_S: Final = 2.0  # An agent that has not caught up for this long is listed as slow.
+# ``is_behind`` reports an agent that has had a backlog for this long.
+BEHIND_S: Final = 2.0
 CHECK_INTERVAL_S: Final = 0.25
 # A slow agent's missed messages are counted per publisher and group, and reported when the agent recovers. Each agent
 # has at most this many counters. Losses that would need another counter are reported immediately.
@@ -31,7 +32,7 @@ class GroupSource(Protocol):
         """Return ``size`` bytes of flow control credit to this source."""
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether this source has been stalled for ``wait_s``, at least partly by the agent that holds ``credit``."""
+        """Whether the agent that holds ``credit`` has been stalling this source for ``wait_s`` seconds."""
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -39,7 +40,7 @@ class GroupSource(Protocol):
 
 
 class ConsumerCredit(Struct, eq=False):
-    """The flow control credit that one agent's unhandled messages from one source are using."""
+    """Counts the bytes that one agent has received from one source, but has not handled yet."""
 
     consumer: Consumer
     # This is None once the agent is marked as slow, because its messages then no longer use the source's credit.
@@ -69,29 +70,34 @@ class Consumer:
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         self.held_bytes = 0
-        # These are the total bytes that the agent has handled by now, and by the last periodic check.
+        # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is a periodic copy of that
+        # count, which is used to detect progress.
         self.released_bytes = self.checked_bytes = 0
         self.progress_at = 0.0
-        # This is 0 unless the agent is marked as slow. Then it is the value that ``held_bytes`` had at that moment.
+        # This is the value of ``held_bytes`` when the agent was marked as slow. It is 0 if the agent is not slow.
         self.lagged_bytes = 0
         # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
         self.urgent_bytes = 0
-        # For each publisher and group, this has the (first number, count) of missed messages not yet reported.
+        # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
         self.gaps: dict[Origin, tuple[int, int]] = {}
 
 
 class SlowConsumers:
     """Tracks the credit that each local agent holds, and stops waiting for agents that hold it too long.
 
-    The agents of a node share the credit of each publisher, so one stuck agent would stall them all. An agent that has
-    held a publisher up for ``HOLD_UP_S`` becomes a *slow consumer*: its credit is returned, and nobody waits for it. It
-    gets messages for as long as it has room, and is notified of those that it misses.
+    The agents of a node share the credit of each publisher, so one stuck agent would stall them all. An agent that
+    stalls a publisher for ``HOLD_UP_S`` is marked as a *slow consumer*, and publishers stop waiting for it. A slow
+    consumer still gets the messages that fit into its buffer, and is told which messages it has missed.
     """
 
     def __init__(
         self, runtime: NodeRuntime, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
     ) -> None:
-        """``receivers(topic)`` counts a topic's agents. ``missed(agent_id, origin, first, count)`` reports a gap."""
+        """``receivers(topic)`` returns the number of local agents that receive a topic.
+
+        ``missed(agent_id, origin, first, count)`` tells an agent that it has missed ``count`` messages, starting at
+        sequence number ``first``.
+        """
         self._runtime = runtime
         self._receivers = receivers
         self._missed = missed
@@ -104,10 +110,11 @@ class SlowConsumers:
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
     ) -> ConsumerCredit | None:
-        """Return the credit to charge an agent's next messages to, or None if the agent has no room for them.
+        """Return the ``ConsumerCredit`` that counts an agent's unhandled messages from ``source``. Pass it to ``hold``.
 
-        The caller then charges unhandled messages with ``hold``, or calls ``skip`` if it got None. ``urgent_bytes`` is
-        the size of the messages if they are urgent, and otherwise 0.
+        Returns None if the agent's buffer is full. In that case, call ``skip``.
+
+        If the new messages are urgent, pass their size as ``urgent_bytes``.
         """
         consumer = self._consumers.get(agent_id)
         if consumer is None:
@@ -121,7 +128,7 @@ class SlowConsumers:
         return ConsumerCredit(consumer, None, topic)
 
     def hold(self, credit: ConsumerCredit, size: int) -> int:
-        """Charge ``size`` unhandled bytes to an agent. Returns how many of them count against the source's window."""
+        """Add ``size`` bytes to an agent's backlog. Returns the credit used: ``size``, or 0 for a slow consumer."""
         consumer = credit.consumer
         source = credit.source
         if consumer not in self._holding:
@@ -157,11 +164,11 @@ class SlowConsumers:
             self._missed(agent_id, origin, first, count)
 
     def never_stall_for(self, agent_id: int) -> None:
-        """Stop waiting for this agent when it is stuck, even if it is the only receiver."""
+        """Never let this agent stall publishers indefinitely, even if it is their only receiver."""
         self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
 
     def is_behind(self, agent_id: int) -> bool:
-        """Whether an agent is a slow consumer, or has not caught up with some publisher for ``BEHIND_S``."""
+        """Whether an agent is marked as slow, or has had a backlog from one publisher for at least ``BEHIND_S``."""
         consumer = self._consumers.get(agent_id)
         if consumer is None:
             return False
@@ -219,8 +226,8 @@ class SlowConsumers:
     def _check_slow_consumer(self, consumer: Consumer) -> None:
         """Check whether a slow consumer is recovering.
 
-        Once its buffer is half empty, the agent is told which messages it has missed. Once its backlog has also shrunk
-        to a quarter, it is an ordinary consumer again, and publishers wait for it.
+        Once its buffer is half empty, the agent is told which messages it has missed. The agent stops counting as slow
+        once it has also cleared three quarters of the backlog that it had when it was marked.
         """
         if consumer.held_bytes > self._room_bytes // 2:
             return

@@ -30,7 +30,8 @@ from zmesh.registry.initial_sync import InitialSync
 
 MAX_SETTINGS: Final = 256  # A process caches this many validated combinations of options.
 MAX_ROUTES: Final = 4096  # An agent caches this many routes for its requests.
-MIN_TIMEOUT_S: Final = 0.001  # A request gets this timeout if finding its agent has used up all its time.
+# A request gets at least this timeout, even if the search for an agent has used up the caller's timeout.
+MIN_TIMEOUT_S: Final = 0.001
 
 
 @exported_from("zmesh")
@@ -48,11 +49,14 @@ class RequestOptions(TypedDict, total=False):
     """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
 
     idle_timeout_s: float
-    """Fail after this long without an answer, progress, or a keepalive. The handler's node sends keepalives
-    automatically while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
+    """Fail if no answer, progress report or keepalive arrives for this many seconds.
+
+    The handler's node sends keepalives automatically while the handler waits. Set ``timeout_s`` to also limit the total
+    duration.
+    """
 
     on_progress: OnProgress
-    """Called with a ``zmesh.Progress`` for each ``message.progress`` of the handler."""
+    """A callback that receives a ``zmesh.Progress`` each time the handler calls ``message.progress``."""
 
 
 class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
@@ -90,16 +94,16 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s, encoding)
 
 
-# Waits, up to a timeout in seconds, until a starting node knows the destination. Returns how long it waited.
+# A node that has just started does not know all agents yet. An ``UntilKnown`` function takes a destination and a
+# timeout, and waits until the node knows that destination. It returns the number of seconds that it waited.
 UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
 
 
 class Requester:
-    """Sends the requests of one agent, and opens its streams.
+    """Sends one agent's requests, and opens that agent's streams.
 
-    ``ask`` sends a request to one agent, by the route that is cached for that agent and those settings, and waits for
-    the answer. ``ask_any`` first chooses an agent by capability, waits for a slot if the agent limits its concurrency,
-    and fails over where that is safe.
+    ``ask`` sends a request to a given agent, and waits for the reply. ``ask_any`` first chooses an agent by capability,
+    and waits for a concurrency slot if necessary. After a failure, it tries another agent if a retry is safe.
     """
 
     def __init__(
@@ -113,9 +117,10 @@ class Requester:
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
     ) -> None:
-        """Create a requester. ``outbox_to(agent_id)`` returns the outbox for sending to a live agent.
+        """Create a requester for the agent ``agent_id``.
 
-        That callback also arranges for the cache ``routes`` to be cleared when the mesh changes.
+        ``outbox_to(receiver_id)`` must return the outbox for that receiver. It must also make sure that ``self.routes``
+        is cleared when the mesh changes.
         """
         self.agent_id = agent_id
         # Routes are cached by agent, settings and ttl, until the mesh changes.
@@ -240,7 +245,11 @@ class Requester:
         return route
 
     async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
-        """Wait until a request may be appended. A large request is sent here in chunks, and its number is returned."""
+        """Wait until the receiver and the outbox have room for a request.
+
+        For a small request, return None: the caller must then send it. For a large request, send it in chunks, and
+        return its sequence number.
+        """
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
@@ -259,7 +268,10 @@ class Requester:
     async def ask_any(
         self, to: Capability, data: bytes, settings: RequestSettings, timeout_s: float, on_progress: OnProgress | None
     ) -> AgentMessage:
-        """Send a request to any agent with a capability. Try another if the agent closes before its handler starts."""
+        """Send a request to any agent that has the capability ``to``, and return the reply.
+
+        If the chosen agent closes before it starts to handle the request, another agent is tried.
+        """
         if not self.routes:
             # Closing the requesting agent clears its routes, so an agent with cached routes is known to be open.
             self._check_open()

@@ -34,9 +34,9 @@ from zmesh.registry.protocol.path_search import (
     Symptom,
 )
 
-# A peer's report that it cannot reach this node expires after this time. The peer repeats it while the fault lasts.
+# A peer that cannot reach this node keeps reporting the fault through other nodes. Each report is valid for this long.
 COMPLAINT_S: Final = 30.0
-# If a peer has sent something within this time, it is assumed to be able to dial this node.
+# A peer that has sent something within this time is assumed to have a working path to this node.
 HEARD_MS: Final = 5000
 
 
@@ -48,12 +48,12 @@ class _Complaint(Struct, frozen=True):
 
 
 class PathRepair:
-    """Makes sure that this node has a path to the members that it needs, and implements ``Connectivity``.
+    """Finds a relayed path when two nodes cannot dial each other, and implements ``Connectivity``.
 
-    ``NatTraversal`` finds relays for this node, but detects only failures with peers that this node can dial. This
-    class handles pairs of nodes in which neither can dial the other. The *caller*, which failed to connect, sends a
-    ``PathReport`` to an *intermediary*. The intermediary forwards the report to the *target*, which then chooses a
-    relay. This class implements all three roles.
+    ``NatTraversal`` handles the simpler case, in which dialling works in one direction.
+
+    This class plays three roles. The *caller* has failed to connect to the *target*. It sends a ``PathReport`` to a
+    third node, the *intermediary*. The intermediary forwards the report to the target, and the target chooses a relay.
     """
 
     def __init__(
@@ -126,9 +126,9 @@ class PathRepair:
     # -- as the caller -------------------------------------------------------------------------------------------------
 
     def suspect(self, node_id: str, symptom: Symptom) -> None:
-        """Start searching for a new path to a member.
+        """Start searching for a new path to a member on another machine.
 
-        The search needs a third member, to forward the failure report.
+        The search needs a third node, to tell the unreachable member about the fault.
         """
         contact = self.member(node_id)
         own = self._membership.record
@@ -136,7 +136,7 @@ class PathRepair:
             self._search.suspect(self._clock(), contact, symptom)
 
     def has_direct_path(self, contact: Contact) -> bool:
-        """Whether this node is connected to one of the member's present addresses, and has no sign of a fault."""
+        """Whether this node has a healthy connection to one of the member's current addresses."""
         node_id = contact.node_id
         route = self._links.connected_route(node_id)
         if route is None or (route.host, route.port - 1) not in addresses_of(contact):
@@ -150,7 +150,7 @@ class PathRepair:
             self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
 
     def record_received(self, record: NodeRecord) -> None:
-        """Retry an unreachable member when its membership record arrives, because that may list new relays."""
+        """Retry an unreachable member when its ``NodeRecord`` arrives, because the record may list new relays."""
         if self._search.is_failing(record.node_id):
             self._membership.find(record.node_id)
 
@@ -182,7 +182,8 @@ class PathRepair:
         node_id = contact.node_id
         route = self._links.route_of(node_id)
         if result.address is not None and (route is None or route.host != result.address[0]):
-            self._membership.find_again(node_id)  # The current route's address may no longer work.
+            # The member answered at an address that no current route uses, so search for a new route.
+            self._membership.find_again(node_id)
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
         self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
 
@@ -267,7 +268,7 @@ class PathRepair:
         self._known_relays = relays
 
     def _complaining(self) -> list[tuple[str, str]]:
-        """Return (node id, failure) for each silent member that has reported that it cannot reach this node."""
+        """Return a (node id, failure) pair for each member that still cannot reach this node."""
         for node_id, complaint in list(self._complaints.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) > complaint.at_ms
             is_old = now_ms() - complaint.at_ms > 1000 * COMPLAINT_S * self._timeout_scale

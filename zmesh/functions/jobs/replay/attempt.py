@@ -1,4 +1,4 @@
-"""``AttemptContext``: the state that all operations of one attempt to run a job share."""
+"""``AttemptContext`` holds the shared state of one attempt to run a job."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from zmesh.functions.server import FunctionServer
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.messaging.rpc.slots import Slots
 
-# After a job raises or is blocked, its running steps have this long to finish.
+# When a job stops early, for example with an exception, its running steps have this long to finish.
 STEP_GRACE_S: Final = 3.0
 
 
 class WorkerContext(NamedTuple):
-    """What the workers and executions of one function on this node share."""
+    """The objects and settings shared by all jobs of one function on this node."""
 
     store: JobStore
     server: FunctionServer
@@ -42,7 +42,7 @@ class WorkerContext(NamedTuple):
 
 
 class AttemptContext:
-    """Holds the components of one attempt to run a job, and reports in the job's status what it is waiting for."""
+    """Holds the components of one attempt to run a job. It also updates the job's status while the job waits."""
 
     def __init__(
         self,
@@ -65,14 +65,15 @@ class AttemptContext:
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
-        # The job and each of its steps can have a ``Driver``. This counts the drivers that are working, as opposed to
-        # waiting for the job's code or for a cancellation.
+        # The job and each of its steps are replayed by separate tasks. This counts the tasks that are busy. A task is
+        # not busy while it waits for the job's code or for a cancellation.
         self.busy_replays = 0
-        # This lock makes the job ask one question at a time.
+        # This lock lets only one ``context.input`` call ask for input at a time.
         self.question_lock = asyncio.Lock()
-        # This event is set when an answer to the job's question may have arrived.
+        # This event wakes a waiting ``context.input`` call, so that it checks for an answer.
         self.answer_wakeup = asyncio.Event()
-        # The dict counts the sleeps in progress by their end time. The heap has the same times, and is pruned lazily.
+        # ``_wakeups_ms`` maps each wakeup time to the number of sleeps that end then. ``_wakeup_heap`` finds the
+        # earliest time, and may contain stale entries.
         self._wakeups_ms: dict[int, int] = {}
         self._wakeup_heap: list[int] = []
         self._obstacles: dict[object, str] = {}
@@ -91,7 +92,7 @@ class AttemptContext:
 
     @contextmanager
     def waking_at(self, wall_ms: int) -> Iterator[None]:
-        """Within this context, the status says when the job wakes up."""
+        """Show ``wall_ms`` as a wakeup time in the job's status, until the ``with`` block ends."""
         self._wakeups_ms[wall_ms] = self._wakeups_ms.get(wall_ms, 0) + 1
         heappush(self._wakeup_heap, wall_ms)
         self.journal.flush_soon()

@@ -1,4 +1,7 @@
-"""What a step, a sleep, a question, a spawn and a wait for another job do, when they are not replayed."""
+"""The operations of a job: running a step, sleeping, asking for input, spawning a job, and awaiting a job.
+
+Each class has ``perform``, which does the work, and ``restore``, which decodes a recorded result during a replay.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +42,13 @@ CLOCK_CHECK_S: Final = 60.0
 # Progress reports and error messages are truncated to this length.
 MAX_TEXT_CHARS: Final = 4096
 MAX_QUESTION_BYTES: Final = 64 * KIB
-# This limits a question and its answer's schema together, because both are stored in the job's status.
+# This limits the total size of a ``context.input`` prompt and its answer schema. Both are stored in the job's status.
 MAX_SCHEMA_BYTES: Final = 351 * KIB
-# A child job's result is copied into the history up to this size. A replay fetches a larger one again.
+# A parent job's history stores a child's result only up to this size. A replay fetches larger results from the child.
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
 _encode: Final = msgspec.msgpack.Encoder().encode
 
-# Such a function takes a timeout, and waits for a job's encoded result.
+# A ``Fetch`` function waits for a job, and returns the job's encoded result. Its argument is a timeout in seconds.
 Fetch = Callable[[float | None], Awaitable[bytes]]
 
 
@@ -58,7 +61,10 @@ async def sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
 
 @contextmanager
 def thread_waiting(scope: Scope) -> Iterator[None]:
-    """If a thread is blocked on the enclosed wait, free its concurrency slot and its place in the thread pool."""
+    """Let other work run while a synchronous job or step waits inside this ``with`` block.
+
+    The blocked thread does not count against the concurrency limit or the thread pool's size.
+    """
     if SERVED.get() is None:
         yield
         return
@@ -72,7 +78,7 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 
 
 def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
-    """Whether the error means that the store is unavailable, so that the job waits and retries instead of failing."""
+    """Whether the Raft store is unavailable and the job should retry. Returns False for a timeout that the user set."""
     return isinstance(error, MinorityPartition) and not error.has_user_timeout
 
 
@@ -80,7 +86,7 @@ class Outage:
     """Retries one call with backoff while the mesh cannot serve it. Meanwhile the job's status shows the reason."""
 
     def __init__(self, attempt: AttemptContext, what: str, limit_s: float = inf) -> None:
-        """``limit_s`` is what remains of a timeout that the user has set."""
+        """``what`` describes the call in the job's status. ``limit_s`` is the time left until the user's timeout."""
         self._attempt = attempt
         self._what = what
         self._deadline = attempt.runtime.clock() + limit_s
@@ -90,7 +96,7 @@ class Outage:
         self._lost_workers = 0
 
     def covers(self, error: NetworkError) -> bool:
-        """Whether to retry after this error. ``PeerLost`` has few retries, in case the call itself crashes workers."""
+        """Whether to retry after this error. ``PeerLost`` retries are limited, in case the call crashes workers."""
         if isinstance(error, PeerLost):
             self._lost_workers += 1
             return error.may_repeat and self._lost_workers < self._attempt.context.max_crashes
@@ -139,8 +145,8 @@ class StepOperation(Work):
         attempt = scope.attempt
         step = self._step
         if self.arguments:
-            # Let the other steps of a ``gather`` start first. A step's name in the history is a hash of its arguments,
-            # so it must be computed before this step changes an argument that they share.
+            # Let concurrent steps start first. Each step hashes its arguments when it starts, to find its entry in the
+            # job's history. This step must not modify a shared argument before then.
             await asyncio.sleep(0)
         try:
             returned = await self._call_until_it_returns(scope)
@@ -155,7 +161,8 @@ class StepOperation(Work):
         if is_snapshot(data):
             attempt.claim.require_format_5()
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
-            # The status still shows an earlier attempt's question, which this attempt is not asking.
+            # An earlier attempt asked for input, but this attempt is not waiting for any. Remove the stale prompt from
+            # the job's status.
             attempt.clear_question()
         return data, value
 
@@ -224,10 +231,10 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """Include the duration in the sleep's identity only if it looks like a constant: at most two decimals.
+        """Create a sleep. A replay uses ``identity`` to find this sleep in the job's history.
 
-        A computed duration such as ``deadline - time.time()`` differs in each attempt. If it were included, a replay
-        would not find the sleep's history entry.
+        A computed duration such as ``deadline - time.time()`` differs in each attempt, and would never match. So
+        ``identity`` includes the duration only if it has at most two decimals, which suggests a constant.
         """
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
@@ -284,12 +291,13 @@ class InputOperation(Work):
         deadline_ms = self._deadline_ms(scope)
         if question.id is not None or deadline_ms is not None:
             attempt.claim.require_format_5()
-        # The answer to a question with an explicit id stays in the store, so that a second answer is refused.
+        # Delete the answer after use, unless the user gave the question an id. In that case, the answer stays in the
+        # store, so that a second answer with that id is refused.
         if question.id is None:
             self.writes = (Delete(key),)
         async with attempt.slot.waiting():
-            # Look for an answer before asking. It may have been sent in advance, or while no worker ran the job, and
-            # then it counts even if the deadline has passed since.
+            # An answer may already be stored: someone may have sent it in advance, or between two attempts of the job.
+            # Accept a stored answer even if the deadline has now passed.
             if question.id is not None or self.opened is not None:
                 answer = await self._read_answer(attempt, key, question_id)
                 if answer is not None:
@@ -331,7 +339,7 @@ class InputOperation(Work):
                 finally:
                     timer.cancel()
         except TimeoutError:
-            # Store that the question is closed, so that no answer can arrive after the last check below.
+            # Save the job's status first, so that further answers are refused. Then check for an answer one last time.
             await attempt.journal.flush_shielded()
             answer = await self._read_answer(attempt, key, question_id)
             if answer is not None:
@@ -360,9 +368,9 @@ class InputOperation(Work):
                     attempt.journal.flush_soon()
 
     async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
-        """Return the stored answer as (encoded, decoded), or None if there is no valid answer.
+        """Return the stored answer as an (encoded, decoded) pair, or None if the answer is missing or invalid.
 
-        If the job is currently asking this question, an invalid answer is deleted, and the job's status says why.
+        If the job's status shows ``question_id``, also delete an invalid answer, and put the error into the status.
         """
         claim = attempt.claim
         strong = attempt.context.store.strong
@@ -380,12 +388,12 @@ class InputOperation(Work):
         return None
 
     def _decode(self, data: bytes) -> Any:
-        """Decode an answer like ``zmesh.unpack``. JSON starts with a newline, to distinguish it from MessagePack."""
+        """Decode an answer from JSON or MessagePack. As in ``zmesh.unpack``, a leading newline indicates JSON."""
         return self._question.reader.read(data, as_json=len(data) > 1 and is_json(data))
 
 
 class SpawnOperation(Work):
-    """Stores a child job. Its id is the same in every attempt, so trying again is safe."""
+    """Creates a child job. The child's id is the same in every attempt, so a retry creates no duplicate."""
 
     kind = OperationKind.SPAWN
 
