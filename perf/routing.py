@@ -84,7 +84,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run eight echo agents. They delay their replies if ``job.number`` is set, as in the case ``tail/16``."""
+    """Run eight echo agents. A nonzero ``job.number`` makes them delay their replies, to measure tail latency."""
 
     async def answer(message: zmesh.AgentMessage) -> bytes:
         return message.payload
@@ -131,7 +131,8 @@ async def _ask_some(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
         try:
             await agent.request(to, payload, timeout_s=DEADLINE_S, **hedge)  # type: ignore[arg-type]  # mixed value types
         except zmesh.RequestTimeout:
-            continue  # The request is reported as lost.
+            # ``ask`` counts this request as sent, but not as received.
+            continue
         samples_ns.append(now() - started)
     return samples_ns
 
@@ -159,14 +160,14 @@ GOALS = (Goal(SENDS, "messages_per_second", BY_ID, at_least=0.6),)
 
 
 def contender(pattern: str, loop: str, measure: partial[Measured]) -> Contender:
-    """Return the contender for a strategy, or the baseline for ``BY_ID``."""
+    """Return the benchmark variant for ``pattern``, which is a load-balancing strategy or ``BY_ID``."""
     if pattern == BY_ID:
         return Contender("id", f"{BY_ID},{loop}", measure, loop)
     return Contender("zmesh", f"{pattern},{loop}", measure, loop)
 
 
 def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstanding",)) -> Iterator[Contender]:
-    """Yield the contenders for one-way throughput."""
+    """Yield the benchmark variants that measure one-way throughput."""
     job = partial(Job, count=max(2, int(400_000 * scale)), size=64, warmup=2_000, loop=loop)
     for pattern in (*strategies, BY_ID):
         sides = (job("routing.receive", pattern=pattern), job("routing.send", pattern=pattern))
@@ -174,7 +175,7 @@ def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstandi
 
 
 def requests(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the contenders for request throughput."""
+    """Yield the benchmark variants that measure request throughput."""
     job = partial(Job, count=max(1000, int(100_000 * scale)), size=64, warmup=5_000, in_flight=1000, loop=loop)
     for pattern in (*STRATEGIES, BY_ID):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
@@ -182,7 +183,7 @@ def requests(scale: float, loop: str) -> Iterator[Contender]:
 
 
 def tail(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the contenders for tail latency with one slow agent."""
+    """Yield the benchmark variants that measure tail latency with one slow agent."""
     job = partial(Job, count=max(320, int(3_000 * scale)), size=64, warmup=200, in_flight=16, number=1, loop=loop)
     for pattern in ("round-robin", HEDGED, "power-of-two", "least-outstanding"):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))

@@ -15,27 +15,27 @@ from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 
 T = TypeVar("T")
 
-# A sender earns one token for each ``TOKEN_S`` of idle time between its sends. Each token allows one immediate flush,
-# which takes about a tenth of that time.
+# Sending a message immediately costs one token. A sender earns a token by being idle for this long, which is about ten
+# times the duration of an immediate send.
 TOKEN_S: Final = 0.00025
 MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
-# A sender that blocks the event loop may save up more tokens. Its messages need immediate flushes, because a blocked
-# loop cannot send a batch.
+# This replaces ``MAX_TOKENS`` while a sender blocks the event loop. The limit is higher because batched messages would
+# be stuck until the loop runs again.
 MAX_BLOCKED_TOKENS: Final = 256
-# This is the length of a batching period. If the sender is still fast afterwards, another period starts.
+# When a sender runs out of tokens, its messages are batched for this long.
 BATCHING_S: Final = 0.01
 # A sender counts as blocking if it spends this long between two sends without yielding to the event loop.
 BLOCKING_S: Final = 0.001
 YIELD_AFTER_S: Final = 0.02  # A blocking sender yields to the loop after this long.
-# This replaces ``YIELD_AFTER_S`` for a sender in a tight loop or in a handler. A handler should rarely yield, because
-# yielding lets its agent start the next message before the current one is finished.
+# Message handlers and tight sending loops use this longer time instead of ``YIELD_AFTER_S``. A handler should rarely
+# yield, because its agent could then start the next message before the current one is finished.
 LATE_YIELD_AFTER_S: Final = 1.0
-# Large messages are transmitted only while the event loop runs, so a blocking sender waits for them when it yields. The
-# wait is limited to this fraction of the time since the previous send.
+# Large messages are transmitted only while the event loop runs, so a blocking sender pauses to let them through. The
+# pause takes at most this fraction of the time since the previous send.
 DRAIN_SHARE: Final = 0.1
 MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or for large messages.
-# After ``MAX_WAIT_S`` of waiting for connections, sends skip that wait for this long. Otherwise, a loop that sends to
-# many new peers would wait once per peer.
+# All sends share one deadline for waiting for new connections. After that deadline, no send waits for a connection for
+# this long. Otherwise, sending to many new peers could take ``MAX_WAIT_S`` per peer.
 CONNECT_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.001
 
@@ -69,7 +69,8 @@ class SendPacer:
         # because nothing can block the loop.
         self.batching_thread = self._thread.ident if getattr(runtime.loop, "is_simulated", False) else 0
         self._tokens = 0.0
-        self._active_at = -inf  # The last send, flush or batching period ended at this time.
+        # Idle time is measured from this moment. Sends, flushes and the end of a batching period all reset it.
+        self._active_at = -inf
         # This is the time of the first flush since the event loop last ran, or infinity if there was none.
         self._held_since = inf
         # This is the idle time between the previous send and the current send.
@@ -136,7 +137,7 @@ class SendPacer:
         """Start a batching period. Returns False if the timer thread that would end the period cannot be started."""
         if not self._timer.prepare():
             return False
-        # Leave one token, so that the first send after the period flushes any messages that are still queued.
+        # A token allows one flush. Grant one, so that the first send after the batching period flushes the batch.
         self._tokens = 1.0
         self.batching_thread = self._thread.ident
         self._timer.start(BATCHING_S)

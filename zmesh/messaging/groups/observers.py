@@ -190,8 +190,7 @@ class Observer:
 class Observers:
     """This node's observers: agents that watch groups without slowing the publishers.
 
-    If a publisher's zmesh version is too old to support observers, this node uses ordinary subscriptions instead.
-    ``members`` tracks which agents observe which groups.
+    Publishers on older zmesh releases do not support observers, and see this node as just another subscriber.
     """
 
     def __init__(self, plane: DataPlane, unicast: UnicastChannel) -> None:
@@ -204,7 +203,10 @@ class Observers:
         unicast.register(ObservedFrame, self._receive)
 
     def add(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
-        """Create an observer of ``groups`` for an agent. Raises ``UsageError`` if a limit is exceeded."""
+        """Create an observer of ``groups`` for an agent. ``last`` is the number of retained messages to replay.
+
+        Raises ``UsageError`` if there are too many groups or observers.
+        """
         if len(groups) > MAX_OBSERVED:
             raise UsageError(f"cannot watch more than {MAX_OBSERVED} topics at once: use a wildcard")
         if len(self.by_id) >= MAX_OBSERVERS_PER_NODE:
@@ -221,7 +223,7 @@ class Observers:
         return observer
 
     def remove(self, agent_id: int, publishers: Iterable[str]) -> list[bytes]:
-        """End an agent's observer, if it has one. Returns the topics that no observer watches any more."""
+        """Stop an agent's observer, if any, and notify ``publishers``. Returns the topics left without an observer."""
         observer_id = next((key for key, each in self.by_id.items() if each.agent_id == agent_id), None)
         if observer_id is None:
             return []
@@ -233,7 +235,7 @@ class Observers:
         return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
 
     async def announce(self, node_id: str) -> None:
-        """Tell a publisher which groups this node observes, and wait for its acknowledgement or the session's end."""
+        """Tell the publisher ``node_id`` which groups this node observes. Wait until it acknowledges or is lost."""
         with suppress(PeerLost):
             for observer in self.by_id.values():
                 self._unicast.send_control(node_id, observer.request)

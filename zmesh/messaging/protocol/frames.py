@@ -43,8 +43,7 @@ FLAG_PROBE: Final = 1
 FLAG_REWIND: Final = 2
 # ACK_NOW asks the receiver not to delay its acknowledgement, because the sender is waiting for it.
 FLAG_ACK_NOW: Final = 4
-# RESET tells the peer that its session, which the frame names in ``receiver_session``, is rejected. The peer must begin
-# a new session.
+# RESET rejects the session given in ``receiver_session``. The receiver of the frame must begin a new session.
 FLAG_RESET: Final = 8
 KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
 
@@ -93,21 +92,23 @@ class Kind(enum.IntEnum):
     WATCH = 11
     # Carries a ``ControlMessage`` from node to node.
     CONTROL = 12
-    # Carries a message for one member of a queue group. The payload begins with the group's name, NUL, and the key.
+    # Carries a message for one member of a queue group. The payload begins with the group's name and the message's key,
+    # separated by a NUL byte.
     QUEUED = 13
     # Carries broadcasts that nodes forward along a tree (see ``plumtree_codec.py``).
     TREE = 15
     # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
     STATE = 16
-    # Carries published messages (see ``topic_codec.py``), only to nodes that announce ``max_unicast_bytes``.
+    # Carries published messages over a link instead of the PUB socket (see ``topic_codec.py``). It is sent only to
+    # nodes that announce ``max_unicast_bytes``.
     UNICAST = 17
-    # Carries messages between several pairs of agents (see ``split_interleaved``). It is sent only to peers that
-    # announce ``takes_interleaved``.
+    # Carries messages with different senders or receivers in one record group (see ``split_interleaved``). It is sent
+    # only to peers that announce ``takes_interleaved``.
     INTERLEAVED = 18
 
 
 class TopicControlKind(enum.IntEnum):
-    """The types of control messages between a publisher and a subscriber. ``position`` is a ``TopicControl`` field."""
+    """The kind of a ``TopicControl`` message. The kind determines what the message's ``position`` field means."""
 
     # The publisher confirms the subscription. Its next message has the number ``position``.
     SUBSCRIBED = 0
@@ -139,10 +140,11 @@ class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     """A batch of consecutive records that share one header. Each list field has one entry per record.
 
-    A large payload, or a chunk of one, is sent outside the encoded frame, as its attachment. Then ``payloads`` is
-    empty, ``part`` is ``(total_bytes, offset)``, and the frame has no other record group. ``ids`` and ``timestamps``
-    are None unless the sending program has set them. If they are None, the receiver derives them from the record
-    numbers and the frame.
+    ``ids`` and ``timestamps`` are None unless the sending program has set them. By default, the receiver derives them
+    from the record numbers and the frame.
+
+    A large payload is sent outside the encoded frame, as an *attachment*, and may be split over several frames. Such a
+    frame has only one record group, in which ``payloads`` is empty and ``part`` is ``(total_bytes, offset)``.
     """
 
     kind: Kind
@@ -167,11 +169,10 @@ class TracedRecordGroup(RecordGroup):
 
 
 class MultiTraceRecordGroup(TracedRecordGroup):
-    """A record group whose messages may each belong to a different unsampled trace.
+    """A record group whose messages can belong to different traces. This is used only for unsampled traces.
 
-    ``parents`` then holds the ``traceparent`` header of each message.
-
-    Earlier versions ignore ``parents``, and assign all messages to ``trace``, the trace of the first message.
+    ``parents`` holds each message's ``traceparent`` header. Older nodes ignore ``parents``, and put all messages in the
+    first message's trace.
     """
 
     parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
@@ -184,7 +185,7 @@ class EncodedRecordGroup(MultiTraceRecordGroup):
 
 
 def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
-    """Return the same record group with the encoding of its payloads."""
+    """Return a copy of the record group that is tagged with ``encoding``. The default encoding needs no copy."""
     if not encoding:
         return record_group
     encoded = EncodedRecordGroup(*msgspec.structs.astuple(record_group))
@@ -241,7 +242,7 @@ class BundleFrame(Frame):
 
 
 class FeatureFrame(BundleFrame):
-    """A frame without records that announces which optional wire formats its sender can read."""
+    """A frame that announces which optional wire formats its sender can read. It has no records."""
 
     takes_interleaved: bool = False
 
@@ -275,8 +276,8 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """
 
     priority: _Priority = 1
-    # This prevents a frame from overtaking an earlier frame of equal or higher priority. It is the first message number
-    # of the latest such frame. The subscriber must deliver that frame before this one.
+    # This identifies the previous frame of equal or higher priority, by the number of its first message. The subscriber
+    # must deliver that frame first, so that a frame overtakes only less urgent frames.
     after: _Number = 0
 
 
@@ -375,8 +376,10 @@ def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
 def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
     """Split an INTERLEAVED record group into MESSAGE record groups, beginning at record index ``start``.
 
-    Each group is yielded with the index of its first record. ``correlations`` is a flat list of ``to_agent``,
-    ``from_agent`` and ``message_type`` for each record. If the list ends early, its last triple applies to the rest.
+    Yields pairs of (new record group, index of its first record).
+
+    The input's ``correlations`` holds three numbers per record: ``to_agent``, ``from_agent`` and ``message_type``. If
+    there are more records than triples, the remaining records use the last triple.
     """
     addresses = record_group.correlations or []
     payloads = record_group.payloads
@@ -483,7 +486,7 @@ def _check_correlations(record_group: RecordGroup) -> None:
     if record_group.kind is _INTERLEAVED:
         _check_interleaved(record_group, correlations)
     elif len(correlations) != (len(record_group.payloads) or 1):
-        # A record group without payloads counts as one record, whose payload is the frame's attachment.
+        # The ``or 1`` covers a single large record, whose payload is sent separately instead of in ``payloads``.
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
@@ -505,7 +508,8 @@ def _check_part(record_group: RecordGroup, record_groups: int) -> None:
     if record_group.payloads or offset >= total:
         raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
     if record_groups > 1:
-        # Each record group would get its own copy of the attachment, so one frame could exhaust the memory.
+        # If several record groups could refer to one attached payload, each would get a copy. A malicious frame could
+        # then exhaust this node's memory.
         raise ProtocolViolation(
             "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
         )
@@ -574,7 +578,7 @@ MAX_DETAIL_CHARS = 500
 _ShortText = Annotated[str, Meta(max_length=40)]
 _NodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
-# The length limit is doubled, because generated message ids can be longer than the ids that users may choose.
+# ``MESSAGE_ID_BYTES`` limits the ids that users choose. The ids that zmesh generates can be longer.
 _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
 MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
 
@@ -601,7 +605,7 @@ class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Tells a sender that a full mailbox has dropped ``count`` of its records, starting at ``number``."""
+    """Tells a sender that ``count`` records, starting at ``number``, were dropped because a mailbox was full."""
 
     number: _Number
     count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
@@ -643,7 +647,7 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     trace_id: _ShortText = ""
 
 
-# These limit the length of each list of refusals, and of the policy history, in a ``PolicyReport``.
+# These are the maximum lengths of the lists in a ``PolicyReport``.
 MAX_REFUSALS: Final = 100
 MAX_POLICIES: Final = 64
 
@@ -664,12 +668,15 @@ _OwnRefusals = Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFU
 
 
 class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """Answers ``AskPolicy`` with the policy's number (0 for none). Administrators also get the refusal counts."""
+    """Answers ``AskPolicy``. ``number`` is the version of the enforced policy, or 0 if there is no policy.
+
+    ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
+    """
 
     ticket: _Number
     number: _Number
     refusals: _Refusals = []
-    # These list the actions for which the dry-run policy would decide differently from the enforced policy.
+    # A new policy can be tested in a dry run. These list the actions that it would newly refuse or newly allow.
     would_refuse: _Refusals = []
     would_allow: _Refusals = []
     history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
@@ -725,12 +732,13 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    # If the request included an audit log reset, this is the reason for rejecting the reset, or "" on success. For
-    # other requests, this is None.
+    # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
+    # It is None if no reset was requested.
     refusal: _Detail | None = None
 
 
-MAX_REPORTED: Final = 100  # Each list in a report is limited, so that the report fits in one record.
+# This is the maximum length of each list in a report, so that the report fits in one record.
+MAX_REPORTED: Final = 100
 
 
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
@@ -751,7 +759,7 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
     # This counts the records sent to each peer since its session began.
     sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]
-    # For each agent: the messages received, and how many of them are waiting or being handled.
+    # Each value is a pair of message counts: (received in total, still queued or being handled).
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
     # Each problem is (kind, start time, source, reason). This field is None in reports from older nodes.
     problems: Annotated[list[tuple[_ShortText, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = (
@@ -813,7 +821,7 @@ class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16
 
 
 class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Messages that were not delivered or not handled, with the fields of ``Loss``."""
+    """The wire format of a ``Loss``, which describes messages that were not delivered or not handled."""
 
     cause: _ShortText
     when_ms: _Timestamp
@@ -897,13 +905,13 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Tells another issuer that the sender's certificate list changed. The receiver then sends ``AskInventory``."""
+    """Tells other certificate issuers that the sender's certificate list has changed. They send ``AskInventory``."""
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
-    """Requests concurrency slots from ``agent``, on behalf of ``from_agent`` (docs/spec/14).
+    """Asks ``agent`` to reserve concurrency slots for the requests of ``from_agent`` (docs/spec/14).
 
-    ``slots`` is the number of additional slots wanted. ``unused`` is the number of slots given back.
+    ``from_agent`` wants ``slots`` more slots, and gives back ``unused`` slots.
     """
 
     agent: _AgentId
@@ -1000,7 +1008,7 @@ class ReportedPublisher(msgspec.Struct, array_like=True, frozen=True, tag=0):
     bytes_per_s: _Measurement
     idle_s: _Measurement
     slow_nodes: list[_NodeName]
-    # If true, the node's clients have published to this group. ``agents`` does not include clients.
+    # If true, client processes have published to the group through this node. They are not listed in ``agents``.
     has_clients: bool
 
 
@@ -1083,7 +1091,7 @@ def decode_control(data: bytes) -> ControlMessage:
 # process numbers the messages of each sequence. A *producer id* identifies that process.
 
 JOURNAL_ID_BYTES: Final = 16
-# This is the limit for the messages in a batch, and for each list in an acknowledgement.
+# A batch holds at most this many messages. Each list in an acknowledgement holds at most this many entries.
 MAX_DURABLE_BATCH: Final = 4096
 MAX_ERROR_CHARS: Final = 4096
 
@@ -1119,19 +1127,19 @@ class TracedDurableRecord(DurableRecord, frozen=True):
     trace: TraceHeaders | None = None
 
 
-# This limits the length of ``DurableBatchOptions.target``.
 MAX_TARGET_CHARS: Final = 4096
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Options for part of a batch. They apply from message index ``at`` until the next entry of ``options``."""
+    """Options for the messages of a batch from index ``at`` onwards. A later ``DurableBatchOptions`` replaces them."""
 
     at: _Number
     # This identifies the process that numbered the messages. It is 0 if the process is unknown.
     producer_id: _Number
     # The sender no longer stores any message below this sequence number.
     oldest: _Number
-    # For messages that may be reassigned, this is the capability or queue group to which they were sent.
+    # This is the capability or queue group that the messages were sent to. It is set only if the messages are allowed
+    # to move to another agent.
     target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
     # Each message has already had this many delivery attempts at other agents.
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
@@ -1206,7 +1214,7 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A range of messages, from ``first`` to ``last``, that the sending process ``producer_id`` has numbered."""
+    """The durable messages numbered ``first`` to ``last``. ``producer_id`` is the process that numbered them."""
 
     to_agent: _AgentId
     priority: _Priority
@@ -1228,9 +1236,8 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This lists the messages that the sender remembers, as one (producer id, last number) pair per sending process. A
-    # sender forgets messages if its disk is rolled back. The receiver must keep forgotten messages: they are missing
-    # from ``left``, but were never reassigned.
+    # Each pair is (producer id, last message number that the sender knows of). If the sender's disk was rolled back,
+    # the receiver can have later messages. The receiver must keep those, even though ``left`` omits them.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1245,26 +1252,27 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver has finished with all messages of these sequences up to ``last``.
+    # Each entry says that the receiver has finished with all messages up to the entry's ``last``.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # Either side can ask for the state of these sequences. The sender of the messages answers with ``assignments``. The
-    # receiver answers with ``ended``.
+    # This requests a status update from the other side. The sender of the messages answers with ``assignments``. The
+    # receiver of the messages answers with ``ended``.
     asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The sender states which messages the receiver must still handle.
     assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver already has the messages up to ``last``, from before the sender restarted. The receiver may have
-    # later messages too.
+    # The receiver acknowledges messages that the sender has sent again after a restart. ``last`` is the number of the
+    # last such duplicate. The receiver may have later messages too.
     duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver has different messages under these numbers, so the sender must renumber its messages.
     conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver reports how many attempts these reassignable messages have had.
+    # The receiver reports its delivery attempts, so that the count survives if a message moves to another agent.
     attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The sender wants to reassign messages. The receiver answers with ``gone``, ``attempts`` and ``released``.
+    # The sender asks to take messages back, so that another agent can handle them. The receiver answers with ``gone``,
+    # ``attempts`` and ``released``.
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
     gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The sender may reassign the messages after ``last`` to other agents. The receiver has not started to handle them,
-    # and waits for the sender's answer in ``assignments``.
+    # The receiver offers to give back the messages after ``last``, which it has not started to handle. The sender
+    # answers with ``assignments``.
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1322,7 +1330,7 @@ def decode_durable_ack(data: bytes) -> DurableBatchAck:
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
 # retransmitted topic frames (docs/spec/05-broadcast.md).
 
-# An encoded ``RetainedPage`` starts with this byte. A group's topic frame starts with ``b"g"`` instead.
+# An encoded ``RetainedPage`` starts with this byte, which distinguishes it from a retransmitted topic frame.
 RETAINED: Final = b"r"
 
 
@@ -1380,7 +1388,7 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
 
 
 class Credit(msgspec.Struct, array_like=True, frozen=True):
-    """The limit of a stream: the total ``items`` and the total ``size`` in bytes that may be sent."""
+    """Allows a stream's handler to send up to ``items`` items and ``size`` bytes in total."""
 
     items: _Number
     size: _Number

@@ -34,7 +34,8 @@ class ReplicaPlacement:
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
-        # This maps each Raft replica to the node that runs it. After a move, the old host may briefly be listed too.
+        # This maps each Raft replica to the nodes that claim to run it. There is normally one, but two can overlap
+        # briefly when the replica moves.
         self.hosts: dict[str, tuple[str, ...]] = {}
         for record in self.nodes.values():
             for member in _replicas_of(record):
@@ -44,14 +45,14 @@ class ReplicaPlacement:
         self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
-        """Return the nodes that run a Raft replica. If none does, return the node that the replica is named after."""
+        """Return the nodes that run the replica ``member``. If none does, return the node that owns its files."""
         return self.hosts.get(member) or (member,)
 
     def host_of(self, member: str) -> str:
         return self.hosts_of(member)[-1]
 
     def members_on(self, node_id: str) -> list[str]:
-        """Return the Raft replicas that a node runs. The node's own replica counts too, unless it runs elsewhere."""
+        """Return the Raft replicas that a node runs. A replica that runs nowhere is attributed to its owner node."""
         listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
         return listed if node_id in self.hosts else [*listed, node_id]
 
@@ -107,10 +108,14 @@ class ReplicaPlacement:
     def candidates(
         self, voters: Container[str], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
     ) -> list[NodeRecord]:
-        """Choose one candidate for the Raft group per machine: a second replica on the same disk adds no safety.
+        """Return the candidates for membership of the Raft group, normally one per machine.
 
-        A node that an operator has added is always a candidate. So is a node that runs an older zmesh release, because
-        it cannot share a replica. ``may_hold`` returns whether the policy lets a node hold a replica.
+        A second replica on the same disk would add no safety. However, two kinds of node are always candidates:
+
+        - nodes that an operator has added to the group
+        - nodes whose zmesh release is too old to use one replica per machine
+
+        ``may_hold`` returns whether the policy lets a node hold a replica.
         """
 
         def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
@@ -141,7 +146,7 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Caches the ``ReplicaPlacement``, which every message needs, until a membership record or the policy changes."""
+    """Caches the ``ReplicaPlacement``, and rebuilds it when a membership record or the policy changes."""
 
     def __init__(self, registry: Registry, access: AccessControl) -> None:
         self._registry = registry
@@ -161,7 +166,7 @@ class PlacementCache:
 
 
 def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:
-    """Whether a node may hold a Raft replica. Only then are its claims about the Raft group and log trusted."""
+    """Whether a node is allowed to hold a Raft replica. Only such nodes are trusted to report the store's state."""
     return access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
 
 
@@ -172,11 +177,14 @@ def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
 
 
 def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
-    """Whether to trust a node's claim that it runs the replica ``member``. A trusted node receives the Raft log."""
+    """Whether to believe that the node of ``record`` runs the replica ``member``.
+
+    The Raft log is sent to that node, so believing a false claim would leak the store's contents.
+    """
     if machine_of(record.node_id) == machine_of(member):
         return True
-    # Nodes with different machine names can share a home directory, so the claim may still be true. Reject it if an
-    # access policy is enforced, or if the node has an ephemeral certificate.
+    # The replica belongs to another machine name. The node could still run it, if both names use the same directory on
+    # disk. Allow that only in a mesh without an access policy, and never for an ephemeral machine.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 
@@ -187,10 +195,10 @@ def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRec
 
 
 def may_take_over(record: NodeRecord, member: str) -> bool:
-    """Whether the node of ``record`` may take over the replica ``member`` from a node in the same home directory.
+    """Whether the node of ``record`` is eligible to run the Raft replica ``member``.
 
-    The two nodes can have different machine names. In that case, a node that was named by its program (``NAMED``) must
-    not take over.
+    This assumes that the node can access the replica's files. A program that sets its own ``node_id`` (``NAMED``) is
+    eligible only for replicas with the same machine name.
     """
     if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
         return False

@@ -40,7 +40,7 @@ class _Session:
         self.supply = Supply(number, 1)
         self.offered = 0
         self.limit = 0
-        # These jobs were skipped because no idle worker could run them. This worker can, once it has a free slot.
+        # These jobs became ready while all suitable workers were busy. Try them again when this worker has a free slot.
         self.skipped = deque[str]()
 
 
@@ -165,8 +165,8 @@ class JobDispatcher:
         if session is not None:
             state = ClaimState.of(entry.mod_revision, record)
             session.supply.claims[job_id] = state
-            # Notify the worker at once only if the job was cancelled or reassigned. Other changes are nearly always the
-            # worker's own writes, so they can wait for the next message.
+            # Notify the worker at once if its job was cancelled, or now belongs to another worker. Other changes can
+            # wait, because the worker has nearly always made them itself.
             if state.is_cancelled or queue.worker_by_job.get(job_id, session.worker) != session.worker:
                 self._unsent[session] = None
 
@@ -264,7 +264,7 @@ class JobDispatcher:
         self._flush_timer = None
         while self._buffered:
             self._send(next(iter(self._buffered)))
-        # Stop waiting for these workers' claims. A stalled worker would otherwise keep later offers buffered too.
+        # Offers are buffered while ``_claiming`` is full. Empty it, so that stalled workers cannot keep it full.
         self._claiming.clear()
 
     def _offer_skipped_jobs(self) -> None:
@@ -321,8 +321,8 @@ class JobDispatcher:
             for job_id in reversed(expired):
                 self._withdraw(job_id)
             if expired:
-                # Offer nothing more to any worker until it asks for jobs again, which proves that it is responsive.
-                # Otherwise, the job could be offered to one stalled worker after another.
+                # An expired offer suggests a stalled worker, and others may be stalled too. So each worker must ask for
+                # jobs again before it gets another offer.
                 for session in list(self._available):
                     self._set_limit(session, session.offered)
                     self._unsent[session] = None

@@ -29,11 +29,12 @@ HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
 ASYNCIO_API: Final = frozenset(
     f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
 )
-# This maps an asyncio function to the kind of timer that it sets. Timers of other functions are called "timeout".
+# Each timer is labelled by the asyncio function that set it. Functions that are not listed get the label "timeout".
 TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
 # These functions implement ``asyncio.as_completed``. Each maps to its parameter that holds the awaitables.
 AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
-# This many low bits of a task's hash hold the task's sequence number. A set orders its items by the low bits.
+# This many low bits of a task's hash are reserved for a counter that numbers sibling tasks. The low bits are used
+# because they determine the order of tasks in a set.
 ORDINAL_BITS: Final = 20
 
 
@@ -57,13 +58,13 @@ class TaskTree:
 
     @property
     def is_idle(self) -> bool:
-        # Iterate over a copy, because other threads read this property too.
+        # Iterate over a copy: another thread may read this property while the event loop changes ``running``.
         return all(task.is_idle for task in list(self.running.values()))
 
     def has_passed(self, source: WakeupSource) -> bool:
-        """Return whether it is too late for the replay to start a timer or thread that an earlier attempt recorded.
+        """Return whether the replay is past the point at which an earlier attempt started a timer or thread.
 
-        It is too late once the task that should start it has ended, or has moved on to a later operation.
+        ``source`` describes that point: a task, and how many operations the task had started by then.
         """
         task = self.running.get(source.task)
         return source.task in self.ended if task is None else task.operations > source.operations
@@ -95,9 +96,9 @@ class ScopeTask:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the task is known not to be waiting for I/O.
+        """Whether the task waits only for something within the job, such as another task or a replayed result.
 
-        For example, an idle task waits for another task, or for the replay to deliver a recorded result.
+        A task that might be waiting for I/O is not idle.
         """
         waiter = getattr(self.task, "_fut_waiter", self)
         if isinstance(waiter, _StableFuture):
@@ -117,8 +118,9 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        # A replay uses a task's position to find the task's recorded calls. The first child keeps its parent's
-        # position, so that a call is still found if ``wait_for`` moves the call into a new task.
+        # The first child task inherits its parent's ``position``, the key under which a replay looks up recorded
+        # results. So ``await step()`` and ``await wait_for(step(), 5)`` find the same result, even if ``wait_for``
+        # creates a task.
         if ordinal:
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
@@ -214,7 +216,7 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
 
 def _asyncio_frames() -> list[FrameType] | None:
-    """Return the asyncio stack frames between a job's code and the current event loop hook, innermost first.
+    """Return the asyncio stack frames through which a job's code has called ``LoopHooks``, innermost first.
 
     Returns None if the call did not come from a job's code.
     """
@@ -226,8 +228,8 @@ def _asyncio_frames() -> list[FrameType] | None:
             frames.append(frame)
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This frame is zmesh's wrapper around a job's task. Such a task can have no frame of user code, as in
-            # ``create_task(asyncio.sleep(1))``.
+            # This is zmesh's wrapper around a job's task, so the call comes from a job. The search gets this far if the
+            # task runs only asyncio's code, as in ``create_task(asyncio.sleep(1))``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
@@ -248,10 +250,11 @@ class LoopHooks:
         self._call_later = loop.call_later
         self._create_future = loop.create_future
         self._run_in_executor = loop.run_in_executor
-        # The method wrappers are installed in the loop's ``__dict__``. A loop without one gets only the task factory.
+        # The loop's methods are overridden through its ``__dict__``. If the loop has none, they stay unchanged.
         self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
         self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
-        # The tasks for ``as_completed`` are created in argument order, and kept here until asyncio asks for them.
+        # ``asyncio.as_completed`` would create its tasks in an unpredictable order. So the task factory creates them
+        # all in advance, in argument order, and keeps them here until asyncio asks for each.
         self._created_early: dict[object, asyncio.Task[Any]] = {}
 
     @classmethod
@@ -307,8 +310,8 @@ class LoopHooks:
     def create_future(self) -> Any:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
-        # ``ScopeTask.is_idle`` assumes that a ``_StableFuture`` is not used to wait for I/O. Libraries do use ``Event``
-        # and ``Condition`` to wait for I/O, so these two classes get an ordinary future.
+        # Libraries use ``Event`` and ``Condition`` to wait for I/O, so these two get a plain future. With a
+        # ``_StableFuture``, ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
         if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
             return self._create_future()
         return _StableFuture(self._loop, task, frames[-1].f_code.co_name)
@@ -352,8 +355,8 @@ class LoopHooks:
         task = JOB_TASK.get()
         frames = None if task is None else _asyncio_frames()
         if frames is not None and executor is None:
-            # Add a stack frame that is named after the job, so that a stack dump (``task_stack``) can find this thread.
-            # Apply this wrapper first, because ``task_stack`` expects it to wrap ``func`` directly.
+            # Wrap ``func`` in a function that is named after the job, so that ``task_stack`` can recognize the job's
+            # thread by its stack. ``task_stack`` expects this to be the innermost wrapper.
             func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
