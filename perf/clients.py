@@ -147,7 +147,7 @@ def serving(system: System, ready: str, *arguments: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _scripts(system: System, count: int) -> Iterator[tuple[list[subprocess.Popen[str]], float]]:
-    """Start ``count`` scripts at once. Yield the successful scripts, and the seconds until the last result."""
+    """Start ``count`` scripts at once, and wait for their output. Yield ``(successful scripts, elapsed seconds)``."""
     with contextlib.ExitStack() as stack:
         began = time.perf_counter()
         scripts = [stack.enter_context(system.start("-c", *system.script)) for _ in range(count)]

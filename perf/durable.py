@@ -75,7 +75,7 @@ from zmesh.base.sqlite.journal import Journal
 
 # The receiver is the same as in ``throughput.py``, because durable messages need no special handler.
 
-# With this ``Job.pattern``, the sender waits for ``handled()`` instead of ``delivered()``.
+# If ``Job.pattern`` has this value, the sender waits until each message is handled, not just delivered.
 UNTIL_HANDLED = "handled"
 PAGE_BYTES = 4096
 # This many fdatasync calls are timed before the messages, and again after them.
@@ -116,7 +116,8 @@ async def _send_some(agent: zmesh.Agent, payload: bytes, count: int, pattern: st
         try:
             await (receipt.handled(STALL_S) if pattern == UNTIL_HANDLED else receipt.delivered())
         except (zmesh.RequestTimeout, zmesh.MessageFailed):
-            continue  # The message is reported as lost.
+            # The benchmark counts this message as lost.
+            continue
         ended += 1
     return ended
 
@@ -192,9 +193,9 @@ async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job)
 
 @contextmanager
 def _reported(job: Job, messages: int) -> Iterator[None]:
-    """Print each thread's CPU time per message in the ``with`` block, and the messages per journal commit.
+    """Measure the ``with`` block, and print each thread's CPU time per message and the average commit size.
 
-    The field ``job.subscribers`` is reused as a flag: a nonzero value also runs the block under cProfile.
+    If ``job.subscribers`` is nonzero, also print a cProfile report. That field is only a flag here.
     """
     profile = cProfile.Profile() if job.subscribers else None
     commits, before, process = _commits(), thread_ns(), time.process_time_ns()

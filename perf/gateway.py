@@ -276,7 +276,10 @@ def call_over_zeromq(channel: Channel, job: Job) -> None:
 
 
 def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive: Callable[[], int]) -> None:
-    """Keep ``job.in_flight`` calls open. ``receive`` returns the number of replies that it has read."""
+    """Measure calls per second, with ``job.in_flight`` calls in flight at all times.
+
+    ``send`` sends one call. ``receive`` reads replies, and returns how many it has read.
+    """
 
     def complete(count: int) -> None:
         while count > 0:
@@ -305,7 +308,7 @@ def subscribe(channel: Channel, job: Job) -> None:
         for client in clients.values():
             client.socket.sendall(frame('{"op":"join","id":1,"group":"news"}'))
             client.read()
-            # The reply to the join request is the first message that the client has to acknowledge.
+            # Count the reply to "join", because the gateway expects an acknowledgement for that reply too.
             client.received = 1
         reading = dict(list(clients.items())[STALLED_CLIENTS:])
         poll, wanted = _poll(reading.values()), len(reading) * job.count

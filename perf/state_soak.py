@@ -212,12 +212,13 @@ class Nodes:
     # -- shutdown ------------------------------------------------------------------------------------------------------
 
     def tell(self, word: str) -> None:
-        """Tell all nodes to continue, and wait until each has sent a report with the key ``word``."""
+        """Tell all nodes to start their next phase, and wait until each sends a report that contains ``word``."""
         for process in self._processes:
             process.tell()
         for process in self._processes:
             while word not in process.ask(END_S):
-                pass  # A restarted node first reports that it has joined.
+                # Skip other reports, such as the one that a node sends after a restart.
+                pass
 
     def end(self, *, is_orderly: bool) -> None:
         """Stop all nodes: gracefully if ``is_orderly``, and otherwise with SIGKILL."""
@@ -243,7 +244,7 @@ class HistoryChecker:
         self._guarded = list(steps(home / "guarded"))
 
     def quorum_keys(self) -> list[str]:
-        """Return the QUORUM keys that were written, which the nodes read again at the end."""
+        """Return the keys that the clients wrote with QUORUM consistency."""
         return sorted({call.arguments[0] for call in self.calls if call.name == "put" and call.arguments[0][0] == "q"})
 
     @property
@@ -282,7 +283,7 @@ class HistoryChecker:
     # -- transactions --------------------------------------------------------------------------------------------------
 
     def transactions(self) -> dict[str, Verdict]:
-        """Check the transactions for strict serializability, separately for each round (a period with its own keys)."""
+        """Check the transactions for strict serializability. Return one verdict for each round of the test."""
         return {
             number: check_isolation(operations, Isolation.STRICT_SERIALIZABLE)
             for number, operations in _by_round("t", self._transaction_operations())
@@ -306,7 +307,7 @@ class HistoryChecker:
                 yield key, _operation(call, Transaction((ReadList(key),)), tuple(found))
 
     def appended(self) -> tuple[int, int, int]:
-        """Return how many appends were acknowledged, how many of them are missing, and the number of duplicates."""
+        """Count the appends to lists, and return ``(acknowledged, acknowledged but missing, duplicated)``."""
         report = [(key, call.arguments[1]) for call in self._answered("transact") for key in call.arguments[0]]
         last = self._answered("all")[-1:]
         there = [(key, one) for call in last for key, text in call.result.items() for one in text.split()]
@@ -319,9 +320,9 @@ class HistoryChecker:
     # -- locks ---------------------------------------------------------------------------------------------------------
 
     def holdings(self) -> tuple[int, int, int]:
-        """Return the numbers of lock acquisitions, of conflicts, and of holders whose fencing token was rejected.
+        """Check the use of the lock, and return three counts: ``(acquisitions, conflicts, rejected fencing tokens)``.
 
-        A conflict is an acquisition that reuses a token, or begins while an earlier holder still relies on the lock.
+        A conflict means that two holders got the same fencing token, or used the lock at the same time.
         """
         held = sorted((call for call in self.calls if call.name == "hold"), key=lambda call: call.arguments[1])
         twice = 0

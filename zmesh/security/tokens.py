@@ -39,8 +39,8 @@ SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 LOCK_TIMEOUT_S: Final = 10.0
-# Readers cache the token file for this long. A writer sleeps for the same time after saving, so that all caches have
-# expired when its call returns.
+# Readers cache the token file for this long. A writer sleeps equally long after saving, so that every reader sees the
+# change by the time the writer returns.
 FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -60,7 +60,7 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     roles: tuple[str, ...] = ()
     """The token's roles in the mesh's policy. Without roles, it has the permissions of the gateway's machine."""
     may: tuple[str, ...] = ()
-    """If this is not empty, the token is further restricted to these permissions, such as ``ask summarize``."""
+    """If not empty, the token is limited to these permissions, such as ``ask summarize`` (call that function)."""
 
     def limits(self) -> Policy | None:
         """Return the restrictions in ``may`` as a ``Policy``, or None if there are none."""
@@ -108,7 +108,7 @@ class Tokens:
     """
 
     def __init__(self, directory: Path) -> None:
-        """Use the tokens that are stored in ``directory``, the mesh's directory ``HOME/MESH``."""
+        """Use the tokens that are stored in ``directory``. Pass the mesh's directory, ``HOME/MESH``."""
         self._path = directory / "tokens.msgpack"
         self._lock = FileLock(directory / "tokens.lock")
         # These are the file's inode, mtime and size at the last read, which are used to detect changes.

@@ -35,13 +35,12 @@ from zmesh.registry.protocol.view_change import Proposals
 WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate is reported as 0 until the sample has at least this many heartbeats.
 MIN_WINDOW: Final = 10
-# If at least two of a neighbour's last ``RECENT`` heartbeats were lost, the detector waits twice as long before it
-# proposes that neighbour's removal.
+# ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats.
 RECENT: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This is a neighbour's sequence number until its first heartbeat arrives. The value cannot be -2, because heartbeat
-# requests have the number -1 and would appear to be next in sequence.
+# This placeholder sequence number means that no heartbeat has arrived yet. ``NONE_YET + 1`` must not be a number that a
+# message can carry, and requests for a heartbeat carry -1.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -49,7 +48,7 @@ HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
 
 class Neighbour:
-    """This node's own observation of one neighbour."""
+    """What this node knows about the health of one neighbour."""
 
     __slots__ = (
         "alerted_at",
@@ -85,36 +84,36 @@ class Neighbour:
         self.kind: NodeKind | None = None
         self.watch = Watch.UNDECIDED
         self.timings = timings
-        # If true, the neighbour sends this node all its numbered heartbeats, so a skipped number is a loss.
+        # If true, this node should get every heartbeat of the neighbour, so a gap in the sequence numbers is a loss.
         self.counts_losses = True
-        # This node monitors the neighbour for silence until a message arrives at or after this time. ``FOREVER`` means
-        # always monitored, and ``-FOREVER`` means not monitored.
+        # The neighbour is monitored as long as ``heard_at`` is earlier than this time. ``FOREVER`` means always, and
+        # ``-FOREVER`` means never.
         self.monitored_until = FOREVER
         # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
         self.poll_at = now
-        # If data arrives from the neighbour before this time, the link counts as frequently used, and this node starts
-        # monitoring the neighbour. Each arrival moves this time forward.
+        # The link counts as recently used until this time. More data on a recently used link makes this node start
+        # monitoring the neighbour.
         self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
-        # These membership leaders have asked whether the neighbour is alive, and are told when it responds.
+        # These nodes have asked whether the neighbour is alive. This node answers them when the neighbour responds.
         self.asked_by: tuple[str, ...] = ()
         # This is when another node last reported the neighbour as silent.
         self.alerted_at = -FOREVER
         self.heard_at = now
-        # This is when a message last came from a process with the same name but a lower incarnation number.
+        # This is when the neighbour last sent a message with a lower incarnation number than expected.
         self.older_heard_at = -FOREVER
         self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
         self.is_reported = False  # A SUSPECTED event has been emitted.
         self.is_accused = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.is_disconnected = False  # A connection has closed, and no message has arrived since.
-        # While ``is_disconnected`` is true, this says whether an incoming connection has closed.
+        # True if an incoming connection from the neighbour has closed. Valid only while ``is_disconnected`` is true.
         self.has_hung_up = False
         # This is when to probe the neighbour's port again.
         self.ask_at = FOREVER
         self.is_lossy = False
-        # This is a digest of the CA's rulings, such as revocations. As long as the neighbour's heartbeats carry this
-        # digest, the two nodes have no rulings to exchange. The initial value, -1, matches no digest.
+        # Each heartbeat carries a digest of its sender's rulings. This caches the neighbour's last digest if no rulings
+        # had to be exchanged, and is -1 otherwise.
         self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
@@ -123,7 +122,8 @@ class Neighbour:
     def may_be_replaced(self) -> bool:
         """Whether the neighbour's latest message had a lower incarnation number than expected.
 
-        This can mean that the neighbour has restarted after its clock was set back.
+        Incarnation numbers are based on a process's start time. So a lower number can come from a new process, if the
+        machine's clock was set back.
         """
         return self.older_heard_at >= self.heard_at
 
@@ -144,10 +144,10 @@ class Neighbour:
 
     @property
     def seems_gone(self) -> bool:
-        """Whether the neighbour shows a sign of failure that a merely busy process would not show.
+        """Whether the neighbour seems to have exited or restarted, as opposed to being too busy to respond.
 
-        For example, a busy process does not close its connections. An open port does not prove that the neighbour is
-        alive, because a port forwarder or another process may be listening there.
+        For example, a closed connection suggests an exit, even if the neighbour's port is still open. A port forwarder
+        or another process may be listening on that port.
         """
         has_hung_up = self.is_disconnected and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
@@ -159,7 +159,7 @@ class Neighbour:
 
     @property
     def poll_after_s(self) -> float:
-        """How much silence triggers a poll: more than a heartbeat interval, but less than ``suspect_after_s``."""
+        """The seconds of silence after which this node asks the neighbour for a heartbeat."""
         return (self.timings.interval_s + self.timings.suspect_after_s) / 2
 
     @property
@@ -170,15 +170,12 @@ class Neighbour:
         return max(self.poll_at, self.heard_at + self.poll_after_s)
 
     def reset_loss_count(self) -> None:
-        # These are the sequence numbers of the first heartbeat, the latest heartbeat, and the recently lost ones.
+        # All three hold heartbeat sequence numbers. ``number`` is the latest that has arrived.
         self.first = self.number = NONE_YET
         self.lost: tuple[int, ...] = ()
 
     def count(self, number: int) -> None:
-        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
-
-        If none was skipped, the caller may assign ``self.number`` instead of calling this.
-        """
+        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats."""
         missed = number - self.number - 1
         if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
             self.first = number
@@ -193,12 +190,12 @@ class Neighbour:
 
     @property
     def seen(self) -> int:
-        """The number of heartbeats in the loss window, including lost heartbeats."""
+        """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``WINDOW``."""
         return min(self.number - self.first + 1, WINDOW) if self.number != NONE_YET else 0
 
     @property
     def lost_share(self) -> float:
-        """The fraction of the heartbeats in the loss window that were lost."""
+        """The fraction of the last ``WINDOW`` heartbeats that were lost."""
         return self._lost_of(WINDOW) / self.seen if self.lost and self.seen >= MIN_WINDOW else 0.0
 
     @property
@@ -246,12 +243,12 @@ class FailureDetector:
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
         self.local_timings = local_timings(state.settings, state.view)
-        # Every heartbeat goes to ``contacts``. ``all_contacts`` adds the neighbours that get heartbeats less often.
+        # ``contacts`` lists the neighbours that get every heartbeat. ``all_contacts`` also lists those that get fewer.
         self.contacts: tuple[Contact, ...] = ()
         self.all_contacts: tuple[Contact, ...] = ()
-        # If true, a neighbour's membership record is missing, and ``plan`` must be called again when it arrives.
+        # This is true while a neighbour's membership record is missing. Call ``plan`` again when the record arrives.
         self.lacks_records = False
-        # This score rises from 0 when this node itself seems faulty. Each point adds 25% to the timeouts.
+        # 0 means healthy. The score rises when this node itself seems faulty, and each point adds 25% to the timeouts.
         self.local_health = 0
         # At least half of the neighbours have been responsive since this time.
         self.steady_since = FOREVER
@@ -329,7 +326,7 @@ class FailureDetector:
         needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
         has_heartbeats = watch in HEARTBEATS
         if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
-            # Restart the silence timer, because the neighbour was not expected to send at this rate until now.
+            # The neighbour must now respond sooner than before. Do not count its earlier silence against it.
             neighbour.heard_at = now
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
@@ -383,8 +380,8 @@ class FailureDetector:
     def heard_on_data_plane(self, node_id: str) -> None:
         """Count data-plane traffic from the neighbour as a sign of life.
 
-        Buffered data can still arrive after its sender has died. So after a connection has closed, traffic counts only
-        once a probe of the neighbour's port has finished without being refused.
+        Buffered data can still arrive after its sender has died. So if a connection has closed, traffic is ignored
+        while this node probes the neighbour's port. If the port refuses the probe, traffic remains ignored.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -397,8 +394,8 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
-        # Monitor a neighbour that sends data frequently, because no other node would notice if this link broke. A
-        # rarely used link is not monitored, because polling it would cost more than its own traffic.
+        # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
+        # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
         was_used = neighbour.used_until > self.state.now
         neighbour.used_until = self.state.now + self.timings.accuse_after_s
         if was_used:
@@ -414,8 +411,8 @@ class FailureDetector:
     def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
         """Check immediately whether a neighbour is alive, because one of its connections has closed."""
         neighbour = self._neighbours.get(node_id)
-        # React only if the connection is permanent, or the neighbour is being monitored. Other connections are
-        # routinely closed when idle.
+        # Idle connections close routinely. So react only if this connection was meant to stay open, or if the neighbour
+        # is being monitored.
         if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
             self._ask_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
@@ -424,7 +421,8 @@ class FailureDetector:
         if not neighbour.is_disconnected:
             neighbour.has_hung_up = False
         if self._is_busy(neighbour):
-            # Do not reset ``neighbour.probe`` here, so that ``_is_busy`` stays true until the new probe finishes.
+            # ``ask`` probes the port again. Keep the previous probe's result meanwhile, so that the neighbour still
+            # counts as busy.
             neighbour.is_disconnected = True
             self.ask(neighbour)
         elif not neighbour.is_disconnected and not neighbour.is_accused:
@@ -434,7 +432,7 @@ class FailureDetector:
             self.ask(neighbour)
 
     def check(self, neighbour: Neighbour) -> None:
-        """Start monitoring a neighbour until it responds. It is polled at once, unless it has just sent a message."""
+        """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
         if not neighbour.is_monitored:
             now = self.state.now
             neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
@@ -456,13 +454,17 @@ class FailureDetector:
             self.ask(neighbour)
         if neighbour.watch is Watch.FAST or neighbour.is_suspect:
             self.shorten_timeout(neighbour.alive.node_id)
-        else:  # The neighbour was not expected to send regularly, so its silence proves nothing.
+        else:
+            # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
             self._ask_until_heard(neighbour)
         if (may_be_busy or neighbour.watch is not Watch.FAST) and leader not in neighbour.asked_by:
             neighbour.asked_by += (leader,)
 
     def record_leave(self, left: Left) -> None:
-        """Record that the neighbour leaves, so that it is not accused of being silent."""
+        """Record that a neighbour is leaving the mesh.
+
+        Setting ``is_accused`` keeps this node from reporting a failure when the neighbour falls silent.
+        """
         neighbour = self._neighbours.get(left.node_id)
         if neighbour is not None and neighbour.alive.incarnation == left.incarnation:
             neighbour.is_accused = neighbour.has_left = True
@@ -474,8 +476,8 @@ class FailureDetector:
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
-                # Only some nodes repeat the probe. A stopped process never calls ``accept``, so repeated probes from
-                # every node would fill its listen backlog.
+                # Probe again only if this node expects frequent heartbeats or has lost a connection. A frozen process
+                # never calls ``accept``, so repeated probes from every node would fill its listen backlog.
                 if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
                     neighbour.ask_at = self.state.now + self.timings.suspect_after_s
 
@@ -515,9 +517,9 @@ class FailureDetector:
         state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
 
     def _check_others(self, overdue: Neighbour) -> None:
-        """Poll the neighbours that may have failed together with ``overdue``.
+        """Check whether other neighbours have failed at the same time as the silent neighbour ``overdue``.
 
-        The nodes that normally monitor those neighbours may be down too, so nobody else would notice.
+        If a node and its usual monitors fail together, nobody is left to notice that node's missing heartbeats.
         """
         machine = machine_key(overdue.alive)
         is_remote = machine != machine_key(self.state.own)
@@ -565,8 +567,8 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        # Check for lost heartbeats only in a large mesh. In a small mesh, one accusation may be enough to remove a
-        # node, so a single lossy path could remove a healthy node.
+        # Skip the packet loss check in a small mesh. There, one node's report can be enough to remove a member, so one
+        # bad network path could get a healthy member removed.
         if not self.state.view.is_small_mesh:
             self.check_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
@@ -576,7 +578,7 @@ class FailureDetector:
         self.due = self._quiet_due() or self.due
 
     def _quiet_due(self) -> float | None:
-        """Return the next deadline, or None if any neighbour is silent or suspected."""
+        """Return when to check the neighbours next, or None if one is already overdue or suspected."""
         due = FOREVER
         for each in self._neighbours.values():
             if each.is_doubted:
@@ -617,8 +619,8 @@ class FailureDetector:
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        # If this neighbour's heartbeat is overdue, check the other neighbours too. ``SLOW`` neighbours run on this
-        # machine, so they get more time: their delays usually come from overload, and the checks would add load.
+        # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine
+        # (``SLOW``), wait until it is suspected: the usual cause is overload, which more checks would worsen.
         is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
         if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
             self._check_others(neighbour)
@@ -643,10 +645,10 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Alert other nodes that ``suspect`` is silent, so that they check it too.
+        """Tell other nodes that ``suspect`` is silent, so that they check the suspect too.
 
-        This node alerts the clients that it monitors, and the servers that it is connected to. The servers are skipped
-        if another node has recently sent the same alert.
+        The alert goes to the connected servers, unless another node has recently alerted them. It also goes to the
+        clients that exchange heartbeats with this node.
         """
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
@@ -662,8 +664,7 @@ class FailureDetector:
     def _report_suspected(self, neighbour: Neighbour) -> None:
         """Emit a SUSPECTED event for the neighbour, unless that has already been done.
 
-        In a large mesh, heartbeats are infrequent, and one lost heartbeat means little. So there, this method is called
-        only when the neighbour's removal is proposed.
+        In a large mesh, one missed heartbeat means little, so callers wait until they propose the neighbour's removal.
         """
         if not neighbour.is_reported:
             neighbour.is_reported = True
@@ -689,7 +690,7 @@ class FailureDetector:
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
         self._clear(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
-        # Keep monitoring for one more interval, because the neighbour may have failed since it sent the refutation.
+        # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
         if neighbour.is_connected:
             neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
         neighbour.asked_by = ()
@@ -699,7 +700,7 @@ class FailureDetector:
         """Accuse the neighbours that lose too many heartbeats, and withdraw the accusation when they recover."""
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * len(lossy) > len(self._neighbours):
-            # Most neighbours lose heartbeats, so the cause is this node's own network.
+            # Heartbeats from most neighbours are being lost, so the fault is probably in this node's own network.
             return
         for neighbour in self._neighbours.values():
             if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:

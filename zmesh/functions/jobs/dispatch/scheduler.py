@@ -42,8 +42,7 @@ class Scheduler:
         self._runtime = store.runtime
         self._cron = cron
         self._open_jobs = open_jobs
-        # This has an item for each worker that has a schedule. The value is a pair: the store revision at which the
-        # worker registered, and a hash of the worker's job settings.
+        # This maps each worker that has a schedule to (store revision of its registration, hash of its job settings).
         self._candidates: dict[str, tuple[int, bytes]] = {}
         self._state: ScheduleState | None = None
         # The revision is 0 while the store has no state for the schedule.
@@ -80,7 +79,7 @@ class Scheduler:
                 delay_s: float | None = RETRY_S
                 try:
                     delay_s = await self._advance()
-                # The store is unavailable, and reports that incident itself. Retry later.
+                # The store is unavailable, so retry later. The store reports its own outages.
                 except MinorityPartition:
                     pass
                 except BacklogFull as error:
@@ -125,8 +124,8 @@ class Scheduler:
         store = self._store
         guards = unchanged(store.keys.schedule, self._state_revision), absent(store.keys.open + before.last_job_id)
         is_spawned = await store.spawn_scheduled(after.last_job_id, after.last_ms, guards, self._put(after))
-        # The spawn fails if this run's job already exists. Record the run as started anyway, so that the schedule
-        # advances. If the spawn failed because of ``guards``, this write has no effect either.
+        # A job with this id may already exist. Save the new state anyway, so that the schedule moves on to the next
+        # run. The same ``guards`` apply, so this cannot overwrite another scheduler's update.
         if not is_spawned:
             await store.strong.transact(Txn(guards, (self._put(after),)), store.timeout_s)
         elif after.skipped > before.skipped:

@@ -21,7 +21,7 @@ from zmesh.state.strong.access_check import JOB_STEP, data_name
 JOB_EVENT: Final = "event "
 # The titles and labels of operations are truncated to this length in the history.
 MAX_LABEL_CHARS: Final = 100
-# This is the ``Entry.data`` of an operation that was abandoned after its job was cancelled.
+# ``Entry.data`` has this value if the job was cancelled, and then stopped waiting for the operation.
 BY_CANCEL: Final = b"cancelled"
 
 # A position in a history is (batch number, time in microseconds). A batch is a set of operation outcomes that are
@@ -41,7 +41,7 @@ class OperationKind(enum.StrEnum):
     SLEEP = "sleep"
     SPAWN = "spawn"
     CHILD = "child"  # The job waited for the result of another job.
-    # The entry records which of several concurrent tasks took an idempotency key.
+    # A task asked for an idempotency key. This is recorded so that a replay gives the same key to the same task.
     KEY = "key"
     WAKEUPS = "wakeups"
     # The entry records an event of the whole job or step, such as its cancellation.
@@ -65,7 +65,7 @@ class EntryOutcome(enum.IntEnum):
     ABANDONED = 4
     # The remaining outcomes apply to a whole job or step.
     CANCELLED = 5  # The job's function got ``CancelledError``.
-    # The job or step raised. Its next run ignores the failures that were recorded at or after ``Entry.began``.
+    # The job or step raised an exception. A retry reruns the operations that failed from ``Entry.began`` onwards.
     REWOUND = 6
     # The code stopped matching the history at ``Entry.began``, and an operator let it continue with ``Job.unblock``.
     UNBLOCKED = 7
@@ -80,13 +80,13 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     step: JobStep
     data: bytes
     outcome: EntryOutcome = EntryOutcome.RESULT
-    # The name is a hash of ``digest`` and ``occurrence``, so it is the same in every attempt.
+    # This identifies the operation across all attempts of the job. It is a hash of ``digest`` and ``occurrence``.
     name: str = ""
     tries: int = 0
-    # This is the operation's name in storage format 4. Results are stored under this name, so that workers with an
-    # older zmesh can find them.
+    # Older versions of zmesh (storage format 4) identify the operation by this name. Results are still stored under
+    # this name, so that older workers can find them.
     alias: str = ""
-    # If the operation runs inside a step, this is that step's ``scope_id``. Otherwise it is empty.
+    # This identifies the step that started the operation. It is empty if the job itself started the operation.
     scope: str = ""
     # Error messages use this label. For a step, it is the function's qualified name.
     label: str = ""
@@ -95,14 +95,13 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # This is a hash of the explicitly passed arguments, without defaults. A replay falls back on this hash if
     # ``digest`` no longer matches, for example because a deploy has changed a default or renamed a parameter.
     spelling: bytes = b""
-    # This hash identifies the operation. For a step, it covers the function and the arguments. Storage format 5 stores
-    # this hash only for entries that have a ``spelling``.
+    # This is a hash of the call: for a step, of its function and arguments. It can be empty before storage format 6.
     digest: bytes = b""
-    # This records the iteration order of the sets in the result.
+    # If the result contains sets, this stores their iteration order, so that a replay sees the same order.
     set_orders: bytes = b""
     # This records the changes that the step made to its arguments.
     changes: bytes = b""
-    # Identical operations are numbered 1, 2, 3 and so on. Entries from before format 6 have 0.
+    # This tells identical calls apart: the first has 1, the second 2, and so on. It is 0 before storage format 6.
     occurrence: int = 0
     origin: CallOrigin = CallOrigin()
     # These are checksums of the arguments. If a replayed call differs, they show which argument has changed.
@@ -142,10 +141,10 @@ decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def wrap_reference(write: Put, reference: bytes) -> bytes:
-    """Return what to store in place of a large value that was split into chunks. ``reference`` points to the chunks.
+    """Return the placeholder to store for ``write``, whose large value was split into chunks.
 
-    For a history entry, the result also includes the ``JobStep``. Any version of zmesh can then list the job's steps
-    without reading chunks.
+    The placeholder is normally just ``reference``, which points to the chunks. A history entry also keeps its
+    ``JobStep`` there, so that the job's steps can be listed without reading any chunks.
     """
     if data_name(write.key).startswith((JOB_STEP, JOB_EVENT)):
         return encode_entry((decode_entry(write.value).step, reference))
@@ -153,7 +152,7 @@ def wrap_reference(write: Put, reference: bytes) -> bytes:
 
 
 def step_key(scope: str, alias: str) -> str:
-    """The relative store key of a step. A dot marks a step that is nested in another step."""
+    """Return a step's store key, without the job's prefix. ``scope`` is non-empty for a step inside another step."""
     return f"{JOB_STEP}.{alias}" if scope else JOB_STEP + alias
 
 
@@ -177,7 +176,7 @@ class Action(enum.IntEnum):
     AWAIT_ABANDON = 1
     DELIVER = 2
     CANCEL = 3
-    # The job or step continued here after a retry or ``Job.unblock``, so its timers start again.
+    # Restart all timers, because the history shows a retry or a ``Job.unblock`` at this point.
     RESTART = 4
     WAKE = 5
 
@@ -190,23 +189,23 @@ class ReplayEvent(NamedTuple):
 
 
 class ScopeHistory:
-    """The history entries of one job or step that have not been replayed yet.
+    """Holds the history entries of one job or step until they are replayed.
 
-    ``events`` gives the order of the replay. An entry without an event is *unordered*: it is delivered whenever the job
-    asks for it. A retry or ``Job.unblock`` makes some entries unordered, because the job may now take a different path.
+    Most entries are replayed in their original order, which ``events`` lists. After a retry or ``Job.unblock``, the job
+    may take a different path. The affected entries are then *unordered*: the job gets them whenever it asks.
 
-    The job must replay all entries in ``required`` before it starts a new operation. Without this rule, a step that was
-    renamed would look new, and would run twice.
+    The job cannot start a new operation until it has replayed all entries in ``required``. Otherwise, renaming a
+    completed step would make that step run a second time.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
-        # ``end`` is where the history ends. ``progress`` is where the last successful operation with side effects
-        # began.
+        # Both are positions in the history. ``end`` is the last position. ``progress`` is the start of the last
+        # successful operation, not counting sleeps and waits for other jobs.
         self.end = START
         self.progress = START
-        # This is where the job was cancelled, if it was. A retry of the job resets this to None.
+        # This is the position of the job's cancellation in the history, or None. A retry resets it to None.
         self.cancelled_at: Position | None = None
         # This is true if an operator let the job continue with code that does not match its history.
         self.is_unblocked = False
@@ -216,7 +215,7 @@ class ScopeHistory:
         self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
         # This maps an operation's name in storage format 4 to its current name. ``_aliases`` is the reverse.
         self.alias_owners: dict[str, str] = {}
-        # This maps each ``Entry.spelling`` to the ``Entry.digest`` values of the entries with that spelling.
+        # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
         self._digests: dict[bytes, set[bytes]] = {}
         self._results: dict[str, Entry] = {}
         self._failures: dict[Try, Entry] = {}
@@ -241,8 +240,8 @@ class ScopeHistory:
         for entry in entries:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
-                # The job is being retried, so drop the failed operation's saved state. This resets the operation's
-                # deadline and retry count. Sleeps keep their original deadline.
+                # The job was retried after this failure, so the operation starts afresh: forget its deadline and retry
+                # count. A sleep is the exception, and keeps its deadline.
                 if entry.step.kind != OperationKind.SLEEP:
                     self._open.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
@@ -278,7 +277,7 @@ class ScopeHistory:
                 self.has_origins = False
 
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
-        """Return the replay events for an entry, and add the entry to ``required`` if the code must repeat it."""
+        """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``."""
         cut = min(rewound_to, unblocked_at)
         if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
             return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
@@ -291,8 +290,8 @@ class ScopeHistory:
             self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
-        # Do not wait for the job to repeat an unfinished sleep. A deploy may have changed the sleep's duration, and
-        # then the new sleep would never match this entry.
+        # Create no event for an unfinished sleep. A deploy may have changed the duration, and the replay would then
+        # wait for a sleep that the new code never starts.
         if not has_effects and entry.outcome is EntryOutcome.OPEN:
             return []
         if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
@@ -309,17 +308,17 @@ class ScopeHistory:
         return events
 
     def find(self, of_try: Try) -> Entry | None:
-        """Return the recorded failure of this try. If there is none, return the operation's result, if any."""
+        """Return the recorded failure of one try of an operation. Fall back on the operation's result, or None."""
         return self._failures.get(of_try) or self._results.get(of_try[0])
 
     def find_open(self, of_try: Try) -> Entry | None:
         return self._open.get(of_try)
 
     def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
-        """Return the digest to use for looking up a call in the history.
+        """Return the hash under which the history has recorded a call. Normally, that is ``digest``.
 
-        This is normally ``digest``. If a deploy has changed a default argument, the old digest is found by
-        ``spelling``, a hash that ignores defaults.
+        ``digest`` covers default arguments, so it changes when a deploy changes a default. ``spelling`` is a hash of
+        the same call without defaults, and is then used to find the old digest.
         """
         recorded = self._digests.get(spelling)
         return digest if recorded is None or digest in recorded else min(recorded)
@@ -360,12 +359,13 @@ class ScopeHistory:
 def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
     """Return the replay events for the wakeups (expired timers and finished threads) that ``entry`` records.
 
-    A retried job must not replay the timeout that made it fail. So a wakeup is kept only if one of the ``actions`` lies
-    between the wakeup and ``cut``.
+    The last wakeups before a failure are left out. One of them may be the timeout that made the job fail, and replaying
+    that timeout would make the retry fail too.
 
     Args:
         entry: A history entry of kind ``WAKEUPS``.
-        actions: The positions at which the job began or abandoned an operation.
+        actions: The positions at which the job started an operation, or stopped waiting for one. A wakeup is kept only
+            if an action lies between the wakeup and ``cut``.
         cut: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
@@ -377,10 +377,12 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
 
 
 def settled_children(entries: Sequence[Entry]) -> set[str]:
-    """Return the child jobs that a replay will not wait for, each as "FUNCTION/ID".
+    """Return the child jobs that the parent job no longer needs to wait for, each as "FUNCTION/ID".
 
-    A child is included if the parent job has handled the child's failure, or if the step that spawned the child has
-    completed.
+    ``entries`` is the parent's history. A child is included in two cases:
+
+    - The child failed, and the parent has handled the error.
+    - The child was spawned by a step that has completed. A replay does not run that step again.
     """
     by_scope: dict[str, list[Entry]] = {}
     for entry in entries:
@@ -410,23 +412,23 @@ class _Cuts:
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
 
     def after(self, position: Position) -> Position:
-        """Return the earliest start of the cuts that end after ``position``, or ``NEVER`` if there are none."""
+        """Among the ranges that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""
         return self._earliest[bisect_right(self._ends, position)]
 
 
 class LegacyResults:
-    """Step results in the older storage formats 3 and 4 that have not been replayed yet.
+    """Holds the step results that an older zmesh stored (formats 3 and 4), until they are replayed.
 
-    These formats do not record failures, so a step without an entry may simply have failed. The replay reports a
-    mismatch for such a step only if an unreplayed result has the same function name. In that case, the step's arguments
-    have probably changed.
+    These formats record only successes. So a missing result does not prove that the job's code has changed: the step
+    may simply have failed. The replay reports changed code only if the same function has an unused result, which
+    suggests that the step's arguments have changed.
     """
 
     def __init__(self) -> None:
         # This is true once an entry has been added, even after all entries have been replayed.
         self.has_any = False
         self._by_key: dict[str, Entry] = {}
-        # This counts the unreplayed steps by title, except for nested steps.
+        # This maps a step's name to the number of its results that await replay. Nested steps are not counted.
         self._titles: Counter[str] = Counter()
 
     def add(self, key: str, entry: Entry, revision: int) -> None:

@@ -27,7 +27,7 @@ MAX_MESSAGE_BYTES: Final = 4 * KIB
 MAX_NAME_BYTES: Final = 200
 # Wait at least this long before storing new log records. A short attempt then writes its log only once, at the end.
 FLUSH_DELAY_S: Final = 1.0
-# Each write contains the whole log. A long log is therefore written less often, to stay within this rate.
+# This limits the write rate of one log. Each flush rewrites the whole log, so a long log is flushed less often.
 FLUSH_BYTES_PER_S: Final = 4 * KIB
 
 CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)
@@ -75,10 +75,10 @@ class AttemptLog:
     __slots__ = ("_added", "_attempt", "_is_flush_scheduled", "_records", "_stored", "_written_bytes")
 
     def __init__(self, attempt: AttemptContext) -> None:
-        # A cancelled job may run once more to clean up. The job's status does not list that run, so store no log for
-        # it.
+        # A cancelled job may run once more to clean up. That run is not listed as an attempt, so it gets no log.
         is_cleanup = attempt.claim.record.state is JobState.CANCELLED
-        self._attempt = None if is_cleanup else attempt  # Setting this to None closes the log.
+        # None means that the log is closed, and ignores new log records.
+        self._attempt = None if is_cleanup else attempt
         self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
         self._added = 0
         self._stored = 0
@@ -90,7 +90,7 @@ class AttemptLog:
         return self._stored == self._added
 
     def capture(self) -> None:
-        """Collect the records of the current task, and of the tasks and threads that inherit its context."""
+        """Start capturing what the current task logs. This includes tasks and threads that inherit its context."""
         _install_hook()
         CURRENT_LOG.set(self)
 
@@ -111,7 +111,7 @@ class AttemptLog:
             attempt.lifecycle.loop.call_soon_threadsafe(self._flush_soon)
 
     def close(self) -> tuple[Put, ...]:
-        """Stop collecting records. Returns the writes that store the log, which the caller must commit."""
+        """Stop capturing, and return the store writes that save the log. The caller must commit these writes."""
         attempt = self._attempt
         self._attempt = None
         return (self._put(attempt),) if attempt is not None and self._records else ()
@@ -120,8 +120,8 @@ class AttemptLog:
         attempt = self._attempt
         if attempt is None or self.is_flushed:
             return
-        # Before the first write, add the log's maximum size to the job's recorded size. If the job is cancelled, the
-        # retention limit uses that recorded size, which would otherwise leave out the log.
+        # ``data_bytes`` counts towards the storage limit for finished jobs. Add the log's maximum size before the first
+        # write, so that the log is counted even if the job is cancelled midway.
         if not self._written_bytes:
             attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
             attempt.journal.flush_soon()
@@ -138,7 +138,8 @@ class AttemptLog:
     async def _flush_later(self) -> None:
         await asyncio.sleep(max(FLUSH_DELAY_S, self._written_bytes / FLUSH_BYTES_PER_S))
         await self.flush()
-        # Clear the flag before the check, so that a record from another thread is not missed.
+        # Clear the flag before reading ``is_flushed``. Otherwise another thread could log in between, and no flush
+        # would be scheduled.
         self._is_flush_scheduled = False
         if not self.is_flushed:
             self._is_flush_scheduled = True

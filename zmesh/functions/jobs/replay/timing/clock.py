@@ -19,13 +19,13 @@ from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, 
 
 # This is the number of microseconds per second.
 MICROSECONDS: Final = 1_000_000
-# A job gets this many event loop iterations to react to one result or timer before the next is delivered. Each nested
-# ``gather``, ``wait`` or ``wait_for`` takes two iterations to pass on a result, and one to pass on a cancellation.
+# A job gets this many event loop iterations to react to one result or timer before the next is delivered. One iteration
+# is not enough, because a result takes two to pass through each nested ``gather``, ``wait`` or ``wait_for``.
 SETTLE_TICKS: Final = 24
+# ``WakeupSource.function`` says what a job waits for. Any value other than these three means a timeout.
 SLEEP: Final = "sleep"
 THREAD: Final = "thread"
-# ``SLEEP``, ``THREAD`` and ``CALLBACK`` are values of ``WakeupSource.function``. Any other value means a timeout.
-# ``CALLBACK`` is a timer that the job sets with ``call_later`` or ``call_at``.
+# This marks a timer that the job sets with ``call_later`` or ``call_at``.
 CALLBACK: Final = "callback"
 
 
@@ -42,9 +42,10 @@ class Wakeup:
         # A replay sets this to the ``ScopeClock`` time at which the timer expires.
         self.due_us = 0
         self.call = call
-        # This is true if the job or step waits for nothing else. No race is possible, so the wakeup is not recorded.
+        # This is true if the job or step waits only for this wakeup. The history then omits the wakeup, because there
+        # is no order of events to reproduce.
         self.is_alone = is_alone
-        # This becomes true when the timer expires or the thread returns in real time, regardless of any replay.
+        # This is true once the real timer has expired, or the thread has returned. The job may be woken later.
         self.is_due = False
         self.has_fired = False
 
@@ -63,25 +64,26 @@ class Wakeup:
 
 
 class ScopeClock:
-    """Counts the microseconds for which a job or step has run, over all attempts. No two readings are equal.
+    """Measures how long a job or step has run, in microseconds, over all attempts.
 
-    During a replay, the clock follows the recorded times. After the replay, it runs in real time from where it stopped.
+    During a replay, the clock jumps to the times in the history. Afterwards, the clock advances in real time. Each call
+    of ``now`` returns a higher value than the last.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.is_replaying = False
-        # An exact replay fires the recorded wakeups. An approximate one fires timers by their due times instead.
+        # If true, the replay fires timers in the order that the history records. If false, it fires them by deadline.
         self.is_exact = False
         self.is_closed = False
-        # This becomes true when the job's code starts its first recorded operation, such as a step. From then on, the
-        # clock pauses briefly after firing timers, so that they cannot race with an operation's result.
+        # This is true once the job has started a step or another operation. Results can then race with timers, so the
+        # job gets ``SETTLE_TICKS`` event loop iterations to react to a timer before it receives a result.
         self.has_operations = False
-        # This is true while a step or another operation is waiting for the replay to reach it. Timeouts then do not
-        # fire in real time, so that a slow replay cannot time out a step that originally succeeded.
+        # This is true while an operation, such as a step, is blocked until the replay catches up. The job's timeouts
+        # ignore real time meanwhile. Otherwise a slow replay could time out a step that originally succeeded.
         self.has_waiting_operations = False
-        # This log collects the wakeups that are not in the history yet.
+        # This collects expired timers and finished threads until they are written to the job's history.
         self.log: WakeupLog | None = None
-        # This callback notifies an exact replay that a timer, a thread or a task has changed state.
+        # While ``is_exact`` is true, this is called whenever one of the job's timers, threads or tasks changes state.
         self.on_change: Callable[[], None] | None = None
         self._loop = loop
         self._origin = loop.time()
@@ -94,9 +96,9 @@ class ScopeClock:
         self._is_settling = False
         self._is_outcome_waiting = False
 
-        # These timers were set since the replay last moved the clock, and have no ``due_us`` yet.
+        # During a replay, new timers wait in this list until ``_date_timers`` computes their deadlines.
         self._undated: list[Wakeup] = []
-        # A replay fires the timers in this heap when they are due, because the history does not say when they fired.
+        # This heap holds the timers that a replay fires by deadline, instead of in a recorded order.
         self._timers: list[tuple[int, int, Wakeup]] = []
         self._numbers = count()
 
@@ -156,10 +158,10 @@ class ScopeClock:
     # -- taking turns with outcomes ------------------------------------------------------------------------------------
 
     async def make_room(self) -> None:
-        """Wait until the job has finished reacting to timers and threads, and then briefly delay further ones.
+        """Wait until a result can be delivered to the job without racing against a timer or thread.
 
-        Call this before delivering a result to the job. If the job reacted to a result and a timer at the same time, a
-        replay could not reproduce their order.
+        A replay could not reproduce such a race. So the job first finishes reacting to the timers and threads that have
+        already woken it. Any others are then held back for ``SETTLE_TICKS`` event loop iterations.
         """
         self._is_outcome_waiting = True
         try:
@@ -201,10 +203,9 @@ class ScopeClock:
         self.on_change = on_change
 
     def approximate(self) -> bool:
-        """Stop following the recorded wakeups, and fire timers by their due times for the rest of the replay.
+        """For the rest of the replay, fire timers by their deadlines instead of in the recorded order.
 
-        Returns True if the switch may unblock the job, because a timer or thread is pending. Returns False if the
-        replay was already approximate.
+        Returns True if this call changed the mode and the job is waiting for a timer or thread.
         """
         if not self.is_exact:
             return False
@@ -231,9 +232,9 @@ class ScopeClock:
                     self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
-        """Note that the job has begun an operation that originally began at ``time_us``.
+        """Treat the job's newly created timers as if they had been set at ``time_us``.
 
-        Newly created timers count their delays from that time.
+        The replay calls this when the job starts an operation, and passes the operation's recorded start time.
         """
         self._date_timers(max(time_us, self._last_us))
 
@@ -249,7 +250,10 @@ class ScopeClock:
         return False
 
     def next_among(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
-        """Return the earliest pending timer or finished thread that belongs to one of ``sources``, or None."""
+        """Return the earliest pending timer or finished thread that belongs to one of ``sources``, or None.
+
+        ``ANY_SOURCE`` is a wildcard that matches everything that is due by ``until_us``.
+        """
         self._date_timers(self._last_us)
         wanted = (
             wakeup
@@ -263,16 +267,16 @@ class ScopeClock:
         self._last_us = max(self._last_us, time_us)
 
     def restart_at(self, time_us: int) -> None:
-        """Advance the clock to ``time_us``, and restart each timer with its full delay, as a retry does."""
+        """Advance the clock to ``time_us``, and restart each pending timer with its full delay."""
         self._undated = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
         self._timers.clear()
         self._last_us = max(self._last_us, time_us)
         self._date_timers(self._last_us)
 
     def seconds_until(self, time_us: int) -> float:
-        """Return the seconds until this clock reaches ``time_us``.
+        """Estimate how many seconds the job's code may need to reach the clock time ``time_us``.
 
-        The result is never less than the delay of the longest pending ``sleep``.
+        The estimate is the time difference or the job's longest pending ``sleep``, whichever is greater.
         """
         timers = [*self._undated, *(timer for _, _, timer in self._timers)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
