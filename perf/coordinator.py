@@ -46,7 +46,7 @@ from zmesh.state.api.strong_keys import StrongValue
 KILLED, LOOKED_UP, RESTARTED = "singleton-killed", "keyed-lookup", "keyed-restarts"
 NODES = 10
 POLL_S = 0.002
-# This pause between kills lets the restarted node rejoin the singleton's queue of candidates.
+# The benchmark waits this long before it kills the next node, so that the previous one can restart and rejoin.
 SETTLED_S = 3.0
 # This many nodes host the keyed agents.
 SERVERS = 5
@@ -112,7 +112,7 @@ def measure_killed(job: Job) -> Measured:
 
 
 def _wait_for_start(log: Path, number: int) -> tuple[int, int]:
-    """Wait until the singleton has started ``number + 1`` times, and return the node and the time of that start."""
+    """Wait until the singleton has started ``number + 1`` times. Return ``(node number, start time in ns)``."""
     deadline = time.monotonic() + RUN_S
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError):
@@ -164,7 +164,7 @@ def look_up(channel: Channel, job: Job) -> None:
                 await network.registry.wait_for_agent(number + 1)
             channel.tell(joined=1)
             payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
-            # For a fair comparison, requests by id also go to the nodes in a pseudorandom order.
+            # Keys are spread over the nodes by hash. Spread the requests by id in a similar way, for a fair comparison.
             ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
 
             async def by_id(first: int) -> None:
@@ -175,7 +175,7 @@ def look_up(channel: Channel, job: Job) -> None:
                 for number in range(first, job.count, job.in_flight):
                     await agents.request(keys[number % len(keys)], payload, timeout_s=RUN_S)
 
-            # Activate every agent before the measurement.
+            # A keyed agent starts on its first request. Start them all before measuring.
             for at in range(0, len(keys), BATCH):
                 await asyncio.gather(*(agents.request(key, timeout_s=RUN_S) for key in keys[at : at + BATCH]))
             while True:

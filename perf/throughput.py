@@ -48,7 +48,7 @@ from harness.two_machines import RemoteCase
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one case sends. A run ends after ``DURATION_S``, or earlier if it has sent ``count`` messages."""
+    """The messages to send in one benchmark case. A run stops after ``DURATION_S`` or ``count`` messages."""
 
     case: str
     size: int
@@ -160,7 +160,7 @@ def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[C
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """Yield zmesh with a large access policy, and zmesh without a policy as the baseline."""
+    """Yield the configurations to compare: zmesh with a large access policy, and zmesh with no policy."""
     job = _jobs(load, scale)
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:

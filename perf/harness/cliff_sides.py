@@ -31,14 +31,14 @@ may.publish-to = ["news"]
 may.subscribe-to = ["news", "jobs"]
 """
 
-# These are the receiver's agent ids. ``EIGHT`` is the first id of eight agents that share a capability. ``WORKERS`` is
-# the first id of eight members of a queue group.
+# These are the receiver's agent ids. ``EIGHT`` and ``WORKERS`` each start a range of eight ids. The agents in the first
+# range share a capability, and those in the second form a queue group.
 METER, PLAIN, COROUTINE, AWAITING, READER, BURST, TRICKLE, ONE_ITEM, LISTENER, WORKER, VIEWER = range(1, 12)
 EIGHT, WORKERS = 100, 200
 SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # the sender's agent ids
 
-# ``Job.pattern`` selects one of these setups for the nodes. A running node cannot switch to another setup, so each
-# setup gets its own pair of processes.
+# These are the node configurations that ``Job.pattern`` can select. Each runs in its own sender and receiver processes,
+# because a running node cannot be reconfigured.
 DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
 UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
 TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
@@ -100,7 +100,7 @@ class Counting:
             yield b"token "
 
     async def meter(self, message: AgentMessage) -> bytes:
-        """Wait until the given number of messages is handled, and reply with this process's CPU time."""
+        """Wait until ``handled`` reaches the number in the payload, and reply with this process's CPU time."""
         # This polls, because signalling an event would add to the cost of every handler.
         while self.handled < int(message.payload):  # noqa: ASYNC110
             await asyncio.sleep(0.002)
@@ -408,7 +408,7 @@ TABLES = {
 
 
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Send bursts of messages as ``cliffs.py`` requests. Report the sender's and receiver's CPU time per message."""
+    """Run the sender process. For each command from ``cliffs.py``, send a burst and report its CPU cost."""
     sender = Sender(network, await network.register_agent(SENDER))
     await _prepare(sender, job.pattern)
     sent = 0
@@ -452,7 +452,7 @@ async def _prepare(sender: Sender, setup: str) -> None:
     elif setup == UNDER_POLICY:
         await network.apply_policy(POLICY, timeout_s=START_S)
     elif setup == RELAY:
-        # Continue a trace, as the gateway does for an HTTP request with this header.
+        # Send one traced request, as the gateway does when an HTTP request has a ``traceparent`` header.
         with network.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01"}):
             await sender.agent.request(METER, b"0")
     elif setup == OVER_TLS:

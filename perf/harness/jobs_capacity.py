@@ -1,7 +1,8 @@
 """The benchmarks of ``perf/jobs.py`` for many workers, long queues and large amounts of data.
 
-The processes communicate over TCP, and their traffic is measured on the loopback interface. Do not run other programs
-that use this interface at the same time. The costs per job exclude the CPU time and traffic of idle processes.
+Traffic is measured on the loopback interface, so do not run other programs that use it at the same time.
+
+The processes use some CPU time and traffic even when idle. This baseline is subtracted from the costs per job.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ LONG_QUEUE = 100_000
 FAILOVER_QUEUE = 20_000
 LARGE_VALUE_BYTES = 5_000_000
 LARGE_VALUES = 12
-# The case ``memory/stored`` queues 1 GB of job arguments. It uses several functions, so that no queue reaches its
-# limit.
+# The ``memory/stored`` benchmark queues 1 GB of job arguments. Each function's queue has a size limit, so the jobs are
+# spread over several functions.
 STORED_FUNCTIONS = 5
 STORED_JOBS_PER_FUNCTION = 500
 STORED_JOB_BYTES = 400_000
@@ -199,9 +200,9 @@ def measure_copies(loop: str, scale: float) -> Measured:
 
 
 def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:
-    """Start three Raft voters, queue short jobs, and start two workers that have no Raft replica.
+    """Start a mesh with three Raft voters, a queue of short jobs, and two worker processes.
 
-    Return both workers. The first is also the dispatcher.
+    Returns the two workers. The first one also runs the job dispatcher.
     """
     nodes = Nodes(stack, loop, 3, 1, CURVE)
     order(nodes.all[-1], f"queue_tasks one_slot {jobs} {POLL_S} 100")
@@ -225,8 +226,7 @@ def measure_queue_memory(loop: str, scale: float) -> Measured:
 def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
     """Kill the dispatcher, and return how long job processing is interrupted.
 
-    The result is the longest gap between two job completions. The first gap could be misleading, because a job that was
-    already dispatched can still finish.
+    The interruption is measured as the longest gap between two consecutive job completions.
     """
     with _measurement() as stack:
         dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))

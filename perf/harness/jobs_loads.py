@@ -1,7 +1,7 @@
 """The four workloads that ``perf/jobs.py`` uses to compare zmesh and Celery with many workers.
 
-Each job appends its end time to a file. The script counts finished jobs there, so that counting costs the measured
-system nothing.
+Each job appends its end time to a file. The benchmark counts finished jobs by reading that file, because querying zmesh
+or Celery would add to their load.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 
 JOBS_BY_LOAD = {"burst": 300, "backlog": 100, "trickle": 40, "limited": 40}
-# The two rates are in jobs per second, summed over all workers.
+# These are target rates in jobs per second, for all workers together. "trickle" and "limited" use ``SLOW_RATE``.
 SLOW_RATE = 10
 BACKLOG_RATE = 40
 CONCURRENT_SPAWNS = 32

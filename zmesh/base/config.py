@@ -30,7 +30,7 @@ DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
 # This file in the home directory names the mesh that was joined last.
 JOINED_LAST = ".joined"
-# When a machine joins a different mesh with the same name, this marker is added to the old mesh's directory name.
+# This marks the directory of a replaced mesh. Joining a new mesh replaces any existing mesh of the same name.
 ASIDE = ".aside-"
 KIB = 1024
 MIB = 1024 * KIB
@@ -65,8 +65,8 @@ def _unless_set(value: T) -> T:
 class Timings(Struct, frozen=True):
     """Custom timeouts for ``NetworkConfig.timings``, in seconds. The defaults are those of the preset ``lan``.
 
-    Meshes of up to 32 nodes use the first three fields as given. Larger meshes raise these fields to at least 1 s, 1.7
-    s and 2.4 s, whatever the preset is.
+    In a mesh of more than 32 nodes, these minimums apply: 1 s for ``heartbeat_interval_s``, 1.7 s for
+    ``suspect_after_s``, and 2.4 s for ``dead_after_s``.
 
     A frozen process gets more time if its port still accepts connections. It is declared dead after 8 s or
     ``dead_after_s``, whichever is longer.
@@ -90,7 +90,7 @@ class Timings(Struct, frozen=True):
     redial_interval_max_s: float = 30.0
     """The maximum of the exponential backoff between connection attempts."""
     least_wait_s: float = 0.0
-    """The minimum for all timeouts that wait for a peer or server.
+    """A lower bound on the timeouts that zmesh uses when it waits for a peer or server.
 
     0 leaves those timeouts at their defaults, which are mostly 1 to 5 s.
     """
@@ -104,9 +104,9 @@ class NetworkConfig:
         config = zmesh.NetworkConfig(node_id="desk", bootstrap=("tcp://10.0.0.5:7650",), preset="wan")
         network = zmesh.AgentNetwork(config)
 
-    A setting that the program does not give is read from the ``ZMESH_*`` variables, which ``zmesh-node`` uses too, and
-    then from the file named by ``ZMESH_CONFIG``. If neither has it, the default applies. Paths and numbers may be given
-    as strings, and a list as one comma-separated string.
+    An omitted setting is read from its ``ZMESH_*`` environment variable, or else from the file named by
+    ``ZMESH_CONFIG``. If neither has it, the default applies. Paths and numbers may be given as strings. A list may be
+    given as one comma-separated string.
 
     Most programs need only the settings below. Each field has a docstring, and ``zmesh-node --help`` describes most.
 
@@ -182,9 +182,12 @@ class NetworkConfig:
     strong: str | None = field(default=_unless_set(None), repr=False)
     """An etcd cluster that replaces the Raft store, as "etcd://HOST:PORT,HOST:PORT". All nodes need the same one."""
     voter: bool | None = _unless_set(None)
-    """When this node may become a Raft voter: never (False), immediately (True), or once it is long-lived (None)."""
+    """Whether this node may become a Raft voter.
+
+    True allows it immediately. None allows it once the node has been running for a while.
+    """
     voter_count: int | None = _unless_set(None)
-    """The maximum number of Raft voters, which must be odd. None means 5, or 3 on a single machine.
+    """The maximum number of Raft voters. It must be odd. None means 5, or 3 if the mesh has only one machine.
 
     If nodes have different values, the largest applies.
     """
@@ -193,9 +196,9 @@ class NetworkConfig:
     idle_link_s: float = 300.0
     """An unused connection is closed after this time. The next message reopens it."""
     grace_period_s: float = _unless_set(20.0)
-    """The time that calls and jobs in progress get to finish after SIGTERM."""
+    """How long to wait for running calls and jobs to finish after SIGTERM."""
     hang_timeout_s: float = _unless_set(25.0)
-    """How long code may block the event loop before ``zmesh-node`` may treat it as hung. 0 means no limit."""
+    """``zmesh-node`` may consider a process hung once its event loop is blocked for this long. 0 means no limit."""
     store_limit_bytes: int | None = _unless_set(None)
     """The size at which the Raft store or etcd refuses new work. Use the same value on all nodes.
 
@@ -238,8 +241,8 @@ class NetworkConfig:
     def mesh_name(self) -> str:
         """The name of the mesh to use.
 
-        The order of preference is: the ``mesh`` field, the most recently joined mesh, the only mesh in ``home``, and
-        "default". Raises ``ConfigurationError`` if that leaves several meshes and none is named "default".
+        This is the ``mesh`` field if it is set, or else the most recently joined mesh. The next choices are the only
+        mesh in ``home``, and then "default". Raises ``ConfigurationError`` if the choice is ambiguous.
         """
         if self.mesh is not None:
             return self.mesh
@@ -278,7 +281,7 @@ class NetworkConfig:
             raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must be between 1 byte and 1 GiB")
 
 
-# These are the fields of the first three releases, in the order in which their pickles store them.
+# To load old pickles, these strings list the fields that ``NetworkConfig`` had in zmesh's first three releases.
 _FIRST_FIELDS = (
     "mesh node_id home listen advertise bootstrap join mdns zone client preset timings window_bytes max_message_bytes "
     "request_timeout_s handler_concurrency durable_limit_bytes durable_inbox_limit_bytes durable_attempts strong "
@@ -330,7 +333,7 @@ def _value_of_field(name: str, value: object, default: object) -> object:
 
 
 class HeartbeatTimings(Struct, frozen=True):
-    """How often heartbeats are sent, and how long silence is tolerated, counted from the last sign of life."""
+    """How often heartbeats are sent, and how long a node may stay silent."""
 
     interval_s: float
     # After this much silence, a node is asked for a heartbeat, and its port is probed with a TCP connection.
@@ -368,9 +371,9 @@ def _heartbeats(timings: Timings) -> HeartbeatTimings:
 
 
 class MembershipSettings(Struct, frozen=True):
-    """The parameters of the membership protocol (docs/design/03-membership.md). All nodes use the same values.
+    """The parameters of the membership protocol (docs/design/03-membership.md). All nodes should use the same values.
 
-    The defaults are those of the preset ``lan``. A node takes ``near`` and ``forget_after_s`` from its ``Timings``.
+    ``membership_settings`` derives them from a node's ``Timings``. The defaults are those of the preset ``lan``.
     """
 
     # These timings apply in meshes of up to ``near_size`` members, where every node watches all others.
@@ -387,14 +390,15 @@ class MembershipSettings(Struct, frozen=True):
     frozen_after_s: float = 8.0
     # A machine has this long to answer a probe of its port.
     probe_wait_s: float = 0.6
-    # The node that decides a removal (the view leader) waits this long for the suspect and its monitors to answer.
+    # The view leader is the node that decides membership changes. Before removing a silent node, it queries that node
+    # and the node's monitors. It waits this long for their answers.
     ask_wait_s: float = 0.8
     # The view leader delays a removal for up to this long, so that it can decide on several suspects together.
     hold_s: float = 2.5
     # Removing a node that only loses some packets is not urgent. So the view leader waits this long, and then removes
     # all such nodes in one batch.
     lossy_hold_s: float = 5.0
-    # Backup view leaders are ranked. Each waits this long for the leader ahead of it to decide, and then takes over.
+    # If the view leader makes no decision for this long, the next node in line takes over.
     takeover_s: float = 1.0
     # Joins, leaves and updates are collected for this long, so that one membership change contains several of them.
     batch_s: float = 0.05
@@ -402,12 +406,12 @@ class MembershipSettings(Struct, frozen=True):
     batch_max_s: float = 3.0
     # Nodes that join in a burst are admitted together. The burst ends when no node has arrived for this long.
     join_quiet_s: float = 0.5
-    # The protocol's other timeouts are multiplied by this factor, which comes from ``timeout_scale_of``.
+    # Timeouts that have no field in this class are multiplied by this factor (see ``timeout_scale_of``).
     timeout_scale: float = 1.0
     proposal_retry_s: float = 2.0
     # A joining node repeats its hello message at this interval until a member admits it.
     hello_interval_s: float = 1.0
-    # A node tries to reach a removed member at this interval, which is halved in large meshes.
+    # A node tries to reconnect to removed members at this interval. Large meshes use half the interval.
     reunion_interval_s: float = 4.0
     # In a large mesh, an unstable node waits at least this long to rejoin. A node is unstable if it was removed for
     # packet loss, or was removed several times.
@@ -465,9 +469,9 @@ _SCALED_FIELDS = (
 
 
 def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
-    """Adapt a preset to custom timings.
+    """Return a copy of ``settings`` that is adjusted to the user's custom ``timings``.
 
-    The user's heartbeat timings are meant for small meshes, but also serve as lower bounds for large meshes.
+    Each heartbeat timing for large meshes (``wide``) is raised to at least the user's value.
     """
     wide = HeartbeatTimings(
         interval_s=max(settings.wide.interval_s, timings.heartbeat_interval_s),
@@ -482,9 +486,9 @@ def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettin
 #
 # The full form is ``tcp://HOST:PORT``. The scheme and the port (default 7650) are optional. Two forms are refused
 # because they are ambiguous:
-# - A single word, which could be a value meant for another option.
-# - An IPv6 address without brackets, whose last part could be a port. An address with a zone needs no brackets:
-#   ``fe80::1%eth0:7650``.
+# - A single word such as "desk", which might not be meant as a host name.
+# - An IPv6 address without brackets, whose last part could be a port. Brackets are optional if the address names an
+#   interface, as in ``fe80::1%eth0:7650``.
 
 # A node listens on four consecutive ports: for handshakes, the control plane, data and publishing.
 DEFAULT_PORT = 7650
@@ -499,7 +503,7 @@ _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or t
 LAST_PORT = 65_535
 _EVERYWHERE = ("*", "0.0.0.0", "::")
 _QUERY = r"/?(?:\?(?P<query>.*))?"
-# curl and etcdctl use the same option names.
+# These query parameters configure TLS in an etcd or Consul URL. The names match the options of curl and etcdctl.
 _TLS_OPTIONS = ("cacert", "cert", "key")
 _ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/?]+)" + _QUERY)
 _ETCD_PORT = 2379
@@ -546,10 +550,10 @@ class ConsulAddress:
 
 @dataclass(frozen=True, slots=True)
 class DnsAddress:
-    """A DNS name whose records list nodes."""
+    """A DNS name that resolves to the addresses of nodes."""
 
     name: str
-    # This port applies to nodes whose DNS record has only an address.
+    # This port is used when a DNS record does not specify one.
     port: int
     server: tuple[str, int] | None = None  # None selects the system's DNS server.
 
@@ -628,9 +632,9 @@ def parse_zmq_address(address: str) -> tuple[str, int]:
 
 
 def parse_etcd_address(address: str) -> EtcdAddress:
-    """Parse ``etcd://HOST:PORT,HOST:PORT``.
+    """Parse ``etcd://HOST:PORT,HOST:PORT``. Raises ``ConfigurationError``.
 
-    Raises ``ConfigurationError`` without the address in it, because the address may hold a password.
+    The address may contain a password, so error messages do not quote it.
     """
     match = _ETCD.fullmatch(address)
     if match is None:
@@ -673,9 +677,9 @@ DiscoveryAddress = ConsulAddress | EtcdAddress | DnsAddress
 
 
 def parse_discovery_address(address: str) -> DiscoveryAddress:
-    """Parse the address of a discovery service.
+    """Parse the address of a discovery service. Raises ``ConfigurationError``.
 
-    Raises ``ConfigurationError`` without the address in it, because the address may hold a password.
+    The address may contain a password, so error messages do not quote it.
     """
     scheme = address.partition("://")[0]
     if scheme in ("etcd", "etcds"):
@@ -718,10 +722,9 @@ def without_secrets(address: str) -> str:
 
 
 def parse_advertised(text: str) -> tuple[str, int | None]:
-    """Parse an address that the node announces to others into ``(host, port)``.
+    """Parse an ``advertise`` address into ``(host, port)``. Raises ``ConfigurationError``.
 
-    The port is the external port that is forwarded to the node's first port, or None if omitted. An IPv6 address is
-    returned without brackets. Raises ``ConfigurationError``.
+    ``port`` is None if the address has no port. An IPv6 host is returned without brackets.
     """
     host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
     port = None
@@ -851,7 +854,7 @@ class Setting(Struct, frozen=True):
     in_file: bool = True
     # This regular expression splits a list that is given as one string.
     separator: str = ","
-    # This function converts a string, or each item of a list. It may raise ``ConfigurationError``.
+    # This validates and normalizes a string value, or each item of a list value. It may raise ``ConfigurationError``.
     parse: Callable[[str], str] = str
 
     @property
@@ -1264,8 +1267,7 @@ def chosen_elsewhere(
     in_variables = {
         key: setting.read(text, setting.variable)
         for key, setting in (wanted | {_FILE.key: _FILE}).items()
-        # An empty variable counts as not set, because service files often cannot unset one. A file with Windows line
-        # ends leaves a "\r" in the value, which ``strip`` removes.
+        # Treat a blank variable as unset, because some service managers cannot unset a variable.
         if (text := environment.get(setting.variable, "").strip())
     }
     in_flags = {key: setting.read(flags[key], setting.flag) for key, setting in wanted.items() if key in flags}
@@ -1306,7 +1308,7 @@ def read_settings_file(path: str) -> dict[str, Value]:
         raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
     known = {setting.key: setting for setting in ALL_SETTINGS if setting.in_file}
     for key in found:
-        # An unknown key is an error, because a misspelt ``bootstrap`` would silently start a lone node.
+        # Reject unknown keys, so that a misspelt setting is not silently ignored.
         if key not in known:
             raise ConfigurationError(f"{path}: unknown key {key!r}{nearest(key, known)}")
     return {key: known[key].read(value, f"{path}: {key}") for key, value in found.items()}

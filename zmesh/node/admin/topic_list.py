@@ -21,13 +21,12 @@ from zmesh.messaging.validation import checked_group
 from zmesh.registry.registry import Registry
 from zmesh.security.propagation import Unreached
 
-# A node reports at most this many publishers and subscribers, so that a report does not block its event loop.
+# A node reports at most this many publishers and subscribers. Building a longer list could block the event loop.
 MAX_ENTRIES: Final = 2000
 # A report is split into parts of this many entries, so that each part always fits into one control message.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# An agent in a queue group counts as slow when this many messages wait for it. Other slow subscribers are detected by
-# the topic's flow control, which does not cover queue groups.
+# A member of a queue group is reported as slow when its mailbox holds at least this many messages.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber

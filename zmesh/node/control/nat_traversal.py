@@ -37,24 +37,25 @@ from zmesh.registry.protocol.relay_selection import (
 )
 from zmesh.transport.relay.thread import RelayThread, TunnelState
 
-# How long a peer may stay silent after a handshake before this node suspects that the peer cannot dial it.
+# After a handshake, a peer should connect back within this time. Otherwise, this node may be unreachable.
 SILENT_S: Final = 0.5
 # This replaces ``SILENT_S`` if the handshake suggests that this node is behind a NAT.
 BEHIND_NAT_S: Final = 0.1
-# A request that asks a peer to dial back or to relay has two timeouts. ``QUESTION_S`` is for the answer, which may
-# include a handshake, and ``UNCONNECTED_S`` is for connecting.
+# These are the timeouts of a request to a peer, such as a request to dial back. ``QUESTION_S`` limits the wait for the
+# answer. ``UNCONNECTED_S`` limits the wait for the connection.
 QUESTION_S: Final = 10.0
 UNCONNECTED_S: Final = 2.0
-# While there is no route to the peer, the request is retried at this interval.
+# If a request cannot be sent because there is no route to the peer, it is retried at this interval.
 NO_ROUTE_S: Final = 0.1
-# In a large mesh, every member checks that a new relay can dial it. To spread the load, each check is delayed by a
-# random time of up to ``SPREAD_S`` times the number of members.
+# When a relay appears in a large mesh, every member asks it for a test connection. To spread the load, each member
+# first waits a random time of up to ``SPREAD_S`` times the number of members.
 SPREAD_S: Final = 0.02
-# For this long after the machine's addresses change, a node behind a NAT chooses a relay immediately. It does not first
-# test whether peers can dial it.
+# A change of the machine's IP addresses counts as recent for this long. After a recent change, a node behind a NAT
+# chooses a relay without first testing whether it needs one.
 MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
-# At most this many reports of broken paths are in flight. Further reports are dropped, and their sender retries.
+# At most this many ``PathReport`` messages are in flight. Extra ones are dropped, which is safe because nodes repeat
+# their reports.
 MAX_REPORTS: Final = 16
 
 
@@ -87,11 +88,11 @@ def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | N
 
 
 class NatTraversal:
-    """Makes sure that peers have a path to this node.
+    """Makes sure that peers can connect to this node, through a relay if necessary.
 
-    A peer that this node can dial, but never hears from, may be unable to dial back. This class watches for such peers,
-    and reports them to the ``RelaySelector``. It carries out the selector's effects: it asks peers to dial back or to
-    relay, opens and closes tunnels on the relay thread, and reports peers that have no path at all.
+    If a peer answers a handshake but never connects back, a NAT or firewall may be blocking it. This class detects such
+    peers. ``RelaySelector`` decides what to do about them, and this class does the I/O, such as opening a tunnel to a
+    relay.
     """
 
     def __init__(
@@ -120,12 +121,11 @@ class NatTraversal:
         self._watched: dict[str, tuple[float, int, Contact]] = {}
         # These peers did not contact this node by their deadline in ``_watched``, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
-        # A joining node that is behind a NAT asks this peer to be its relay. It is the peer that answered the
-        # handshake.
+        # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
         # Until this time, the node counts as having just changed networks (see ``MOVED_S``).
         self._moved_until = 0.0
-        # For each of these relays, this node has already scheduled a check that the relay can dial it.
+        # A test connection from each of these relays has already been scheduled.
         self._known_relays: set[str] = set()
 
     def awaited(self) -> set[str]:
@@ -141,7 +141,8 @@ class NatTraversal:
             return
         is_member = contact.node_id in view.members
         if is_member and contact.node_id not in view.neighbours(own.node_id):
-            return  # Only neighbours send heartbeats, so this peer's silence means nothing.
+            # This peer is not expected to send heartbeats to this node, so its silence would prove nothing.
+            return
         is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
         wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
         if is_member:
@@ -151,9 +152,9 @@ class NatTraversal:
             self._take_relay_early(contact)
 
     def _take_relay_early(self, contact: Contact) -> None:
-        """Choose a relay early if this node has just joined the mesh or changed networks.
+        """Choose ``contact`` as a relay if this node is joining the mesh or has just changed networks.
 
-        The node is behind a NAT, so it skips the usual test of whether peers can dial it.
+        This is called only behind a NAT. Peers probably cannot dial this node there, so testing that would waste time.
         """
         is_joining = len(self._membership.view) == 1
         if not (is_joining or self._clock() < self._moved_until):
@@ -176,15 +177,15 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # The relay runs on this machine. If a remote node uses the relay, then the relay's port must be open. A
-                # client node uses such a relay too, because a client's own ports are often firewalled.
+                # A client node's ports are often firewalled, so a client uses this local relay too. The relay is known
+                # to be reachable if a node on another machine already uses it.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self._known_relays:
-                # Schedule a check that this relay can dial this node. In a large mesh, the two may exchange no
-                # heartbeats, so a broken path would otherwise go unnoticed.
+                # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
+                # in a large mesh most pairs of nodes exchange none.
                 self._known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
@@ -199,7 +200,7 @@ class NatTraversal:
         self._do(self._selector.revoked(node_id))
 
     def reset(self, *, has_moved: bool) -> None:
-        """Handle a new incarnation of this node, or a change of its network."""
+        """Restart relay selection. ``has_moved`` is true if this machine has changed networks."""
         self._known_relays.clear()
         if has_moved:
             self._moved_until = self._clock() + MOVED_S
@@ -210,7 +211,10 @@ class NatTraversal:
         self._do(effects)
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
-        """Ask a member to dial this node now. ``done`` gets None if the member is silent, or its version is too old."""
+        """Ask a member to dial this node, and call ``done`` with the result.
+
+        The result is None if the member does not reply, or if its zmesh version does not support the request.
+        """
         if (member := self._membership.view.members.get(node_id)) is None:
             done(None)
         else:
@@ -219,12 +223,15 @@ class NatTraversal:
             )
 
     def send_report(self, to: Contact, report: PathReport) -> None:
-        """Send a report of a broken path to the unreachable node, or to a third node that will forward it."""
+        """Send a report that one node cannot dial another.
+
+        ``to`` is either ``report.target``, or an intermediary that will forward the report there.
+        """
         if sum(1 for each in self._questions if each.report is not None) < MAX_REPORTS:
             self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 
     def report_received(self, report: PathReport) -> None:
-        """Handle a peer's report that it cannot dial this node, by choosing a relay."""
+        """Choose a relay, because a peer has reported that it cannot dial this node."""
         self._do(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
@@ -261,7 +268,7 @@ class NatTraversal:
                 self._end(question, None)
 
     def reconcile(self, now: float) -> bool:
-        """Ask silent neighbours to dial this node, and update the choice of relays.
+        """Update the choice of relays. If a peer's heartbeats are overdue, test whether it can dial this node.
 
         Returns True if this method should be called again in a second.
         """
@@ -306,7 +313,8 @@ class NatTraversal:
     ) -> None:
         question = _Question(contact, kind, self._clock(), done, report=report)
         self._questions.append(question)
-        if self._links.connected_route(contact.node_id) is None:  # The peer's address may have changed.
+        # If the peer is not connected, try all its addresses, because the last one used may be out of date.
+        if self._links.connected_route(contact.node_id) is None:
             self._handshakes.introduce(contact)
         self._send(question)
 
@@ -376,8 +384,8 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # The peer runs an older zmesh release, which cannot say why it has not dialled back. It may just be busy.
-            # So report no incident if this node has managed to join a small mesh without a relay.
+            # The peer's zmesh release is too old to report whether dialling this node failed. If this node has joined a
+            # small mesh without a relay, it is probably reachable. Assume then that the peer is just busy.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

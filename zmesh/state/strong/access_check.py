@@ -1,7 +1,7 @@
-"""The mesh's policy for the Raft store: what a node may do with keys, locks and the Raft group.
+"""Checks requests to the Raft store against the mesh's access policy.
 
-The Raft replica that receives a request authorizes it. A node also checks its own requests, so that its user gets the
-error at once.
+The replica that receives a request enforces the policy. The sending node runs the same check first, so that a forbidden
+request fails without a round trip.
 """
 
 from __future__ import annotations
@@ -39,21 +39,23 @@ from zmesh.state.strong.voters import VOTERS_PREFIX
 
 # This is the key prefix of singletons, periodic work and keyed agents.
 WORK: Final = "~work/"
-LOCKS: Final = ("~lock/", "~leader/", WORK)  # Each prefix is followed by the lock's name and a slash.
-# The keys under "~work/NAME/node" and "~work/NAME/slot" record where keyed agents run. The empty string stands for the
-# whole prefix "~work/NAME/".
+# These are the key prefixes of locks. The lock's name follows the prefix, as in "~lock/NAME/".
+LOCKS: Final = ("~lock/", "~leader/", WORK)
+# The locations of keyed agents are stored under "~work/NAME/node" and "~work/NAME/slot". This tuple lists the last
+# segment of those prefixes. It includes "" to match a read of all of "~work/NAME/".
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
-# A job's data is stored under "~job/FUNCTION/data/JOB_UID/". These names come next in the key.
+# These name the keys of a job's data, as in "~job/FUNCTION/data/JOB_UID/arguments".
 JOB_ARGUMENTS = "arguments"
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
-# Whoever may call a function may write these keys below "~job/NAME/".
+# A node that is allowed to call a function may write keys with these prefixes, under "~job/FUNCTION/".
 CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
-CALLERS_STATES: Final = (b"q", b"c")  # The status of a queued or cancelled job begins with one of these bytes.
+# Callers may set a job's status only to queued or cancelled. These are the first bytes of those two statuses.
+CALLERS_STATES: Final = (b"q", b"c")
 
 Need = tuple[Act, str]
-# This is the permission to change where shared state is stored. A node has it if the node may replicate all state.
+# This is the permission to change where shared state is stored. Nodes that may read and write all keys have it.
 PLACING: Final = (Act.WRITE, ANYTHING)
 
 
@@ -61,8 +63,10 @@ class StrongAccessCheck:
     """Applies the mesh's policy to the Raft store. Used on the event loop's thread.
 
     Each request is translated into the permissions that it *needs*, as (action, target) pairs. The policy must grant
-    all of them. Keys that begin with "~" are internal. They need the permission for the feature that they belong to,
-    such as a lock or a job.
+    every one of them.
+
+    Internal keys begin with "~", and have their own rules. For example, access to "~lock/NAME/" needs permission to
+    take the lock NAME.
     """
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
@@ -80,7 +84,7 @@ class StrongAccessCheck:
                 self._access.check_sealed(put.key, put.value)
 
     def is_allowed(self, node_id: str, message: StrongMessage) -> bool | None:
-        """Whether a node may send this request. Returns None if that is not known yet, and the node should retry."""
+        """Whether the policy allows a node's request. None means "not known yet": the node should retry."""
         if self._access.policy is None:
             return True
         if not all(self._access.may_write_value(node_id, put.key, put.value) for put in self._to_seal(message)):
@@ -106,9 +110,10 @@ class StrongAccessCheck:
         return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
-        """Filter a lease renewal: drop the leases of locks and jobs that the policy no longer lets the node hold.
+        """Return ``message`` with only the leases that the node is allowed to renew.
 
-        The dropped leases expire on their own. Revoking them instead would free a lock that its holder is still using.
+        After a policy change, a node may hold a lock or job that is now forbidden to it. That lease is left to expire,
+        which gives the node time to stop. Revoking the lease would free a lock that is still in use.
         """
         if self._access.policy is None:
             return message
@@ -125,12 +130,10 @@ class StrongAccessCheck:
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """Yield the permissions in ``needs`` that must be checked against the policy, without duplicates.
 
-        Two permissions are skipped, because other rights imply them:
+        A permission is skipped if the node has another one that implies it:
 
-        - A node that may serve a name (``OFFER``) may also call it (``ASK``). A node that hosts keyed agents needs this
-          to look up where they run.
-        - A node that may replicate state may also move shards (``PLACING``). Checking this permission would make a
-          dry-run policy report false violations, for moves that the node would never attempt under an enforced policy.
+        - Permission to serve a name (``OFFER``) implies permission to call it (``ASK``).
+        - Permission to replicate state implies permission to move shards (``PLACING``).
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -153,7 +156,7 @@ class StrongAccessCheck:
         return self._access.explain(node_id, *missing)
 
     def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
-        """Yield the writes in ``message`` to check for encryption. Yield nothing if no policy requires encryption."""
+        """Yield the writes in ``message``, but only if a policy requires some values to be encrypted."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
             for command in map(decode, message.commands):
@@ -178,13 +181,16 @@ class StrongAccessCheck:
         if isinstance(inner, Txn):
             yield from needs_of(inner)
         elif isinstance(inner, RevokeLease):
-            # Revoking a lease deletes its keys and releases its locks, so it needs write access to all of them.
+            # Revoking a lease deletes the keys attached to it, so the node needs write access to each key.
             for key in self._keys_of(inner.lease):
                 yield from _need(Act.WRITE, key)
 
 
 def puts_of(txn: Txn) -> Iterator[Put]:
-    """Yield a transaction's writes to user keys, in both branches. For a chunked value, yield its first chunk."""
+    """Yield every ``Put`` that a transaction could make to a user's key.
+
+    A large value is written in chunks. Only the first chunk is yielded, under the key of the whole value.
+    """
     for operation in (*txn.then, *txn.else_):
         if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
             yield operation
@@ -193,7 +199,7 @@ def puts_of(txn: Txn) -> Iterator[Put]:
 
 
 def needs_of(txn: Txn) -> Iterator[Need]:
-    """Yield the permissions that a transaction needs. Reading a key that it has just written needs no permission."""
+    """Yield the permissions that a transaction needs. A transaction may always read back its own writes."""
     yield from _needs_of_operations(txn.compares)
     yield from _needs_of_operations(txn.then)
     yield from _needs_of_operations(txn.else_)
@@ -222,8 +228,8 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
     """Yield the permission needed to access ``key``.
 
-    With ``is_prefix``, the permission must cover all keys that start with ``key``. Policies match only whole
-    dot-separated segments, so the prefix "a.b" needs access to everything under "a.".
+    With ``is_prefix``, the permission must cover all keys that start with ``key``. A policy cannot match part of a
+    word, so the prefix "rooms/ha" needs access to all of "rooms/".
     """
     if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
         yield from _need_of_job(act, key, None)
@@ -256,8 +262,8 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
 def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
     """Yield the permission that is needed to access a job's key.
 
-    A node that may call a function may also read, spawn, answer, cancel and retry the function's jobs. All other access
-    needs the permission to serve the function.
+    Permission to call a function (``ASK``) covers what callers do with its jobs, such as spawning, reading and
+    cancelling them. All other access needs permission to serve the function (``OFFER``).
 
     ``value`` is the value being written. It is None for reads, deletes, and writes that have a lease.
     """

@@ -1,8 +1,8 @@
-"""Keeps a job's arguments as they were at its first start.
+"""Gives every attempt of a job the same arguments.
 
-The store has only the arguments that the caller sent. Decoding them fills in defaults, which may differ between
-attempts: a default factory generates a new id, or a deploy changes a default. So the worker stores the defaults that it
-filled in, and the iteration order of any sets, for later attempts to use.
+Callers do not send default values. The worker fills them in, so they could differ between attempts: for example, a
+default factory may generate a random id. To prevent this, the worker stores the defaults for later attempts to reuse.
+It also stores the iteration order of sets, which can differ between processes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zmesh.functions.values.recording.set_order import record_set_orders, restor
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
-# The ``FilledDefaults`` of a job are stored under this key, relative to the job's data prefix.
+# A job's ``FilledDefaults`` are stored under the key "~job/FUNCTION/data/JOB_UID/defaults".
 JOB_DEFAULTS: Final = "defaults"
 # Values of these types have no fields that decoding could fill with defaults.
 SCALARS: Final = (str, bytes, int, float, bool, type(None))
@@ -31,8 +31,8 @@ class FilledDefaults(msgspec.Struct, array_like=True):
 
     # These are the default values of the parameters that the caller left out.
     omitted: dict[str, bytes] = {}
-    # This is an encoding of all arguments. It is set only if ``omitted`` cannot represent some default, such as the
-    # default of a dataclass field.
+    # Some defaults, such as those inside a dataclass, can only be decoded with the function's signature. In that case,
+    # this field holds all the arguments, encoded together.
     whole: bytes = b""
     # Only the arguments with these names are restored from ``whole``.
     completed: list[str] = []
@@ -41,7 +41,7 @@ class FilledDefaults(msgspec.Struct, array_like=True):
 
 class Arguments(NamedTuple):
     values: dict[str, Any]
-    # The caller must store these encoded ``FilledDefaults`` under ``JOB_DEFAULTS``, unless the value is None.
+    # This is an encoded ``FilledDefaults`` for the worker to store, or None if there is nothing to store.
     completion: bytes | None = None
     # This is true if a default differs on each decoding, like a random id. ``completion`` must then be stored before
     # the function starts.
@@ -68,9 +68,10 @@ def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) ->
 
 
 def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) -> dict[str, Any]:
-    """Decode the arguments, and replace those that differ from the stored values in ``completion``.
+    """Decode the arguments in ``payload``, and apply the defaults that an earlier attempt saved in ``completion``.
 
-    Equal arguments are left alone, because replacing a pydantic model would mark its unset fields as set.
+    An argument is replaced only if its saved value differs. Replacing a pydantic model needlessly would lose track of
+    which fields the caller set.
     """
     values = signature.read_arguments(payload)
     earlier = {}
@@ -78,7 +79,7 @@ def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) ->
         whole = signature.restore_arguments(completion.whole)
         earlier = {name: whole[name] for name in completion.completed if name in whole}
     for name, data in completion.omitted.items():
-        # The value may belong to an enum that no longer exists.
+        # Skip a stored default that can no longer be decoded, for example because its enum class was removed.
         with suppress(Mismatch):
             earlier[name] = reader_of(Any).restore(data)
     for name, value in earlier.items():
@@ -103,8 +104,8 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         elif _packed(value) is not None:
             completed.append(name)
     if completed:
-        # ``whole`` must contain every argument, but only those in ``completed`` are read back. So truncate the large
-        # strings and bytes that the caller sent, instead of storing them twice.
+        # Truncate large strings and bytes to save space. This loses nothing, because later attempts read these
+        # arguments from ``payload``. Leaving them out would make decoding fail.
         stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
         with suppress(Mismatch, InvalidArguments, TypeError):
             # Pass copies, because ``record_arguments`` skips any value that is the same object as its default.
@@ -120,7 +121,7 @@ def _is_large_scalar(value: Any) -> bool:
 
 
 def _untyped(value: object) -> bytes | None:
-    """Encode a value, or return None if decoding it would need a type annotation (a dataclass does, for example)."""
+    """Encode a value that can be decoded without a type annotation. Return None for others, such as dataclasses."""
     reader = reader_of(Any)
     # Comparing NumPy arrays with ``==`` below raises ``ValueError``.
     with suppress(Mismatch, ValueError):

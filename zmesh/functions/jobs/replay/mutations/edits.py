@@ -1,8 +1,7 @@
 """Encodes the changes that a job's step makes to its arguments (docs/spec/15-jobs.md).
 
-An *edit* describes the change to one object. It stores only new data, and refers to existing objects by their paths in
-the arguments. A replay can therefore reuse those objects. Edits also stay small: appending to a list does not store the
-whole list again.
+An *edit* describes the change to one object. It stores only new data: appending to a list does not store the whole list
+again. An object that was already in the arguments is stored as a reference, so a replay preserves its identity.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ if TYPE_CHECKING:
     from zmesh.functions.values.recording.snapshots import Snapshots
 
 EDIT_ERRORS: Final = (Mismatch, TypeError, ValueError, LookupError, AttributeError, RecursionError)
-# When a string of at least this length is appended to, only the new suffix is stored.
+# If a step appends text to a string of at least this length, only the appended text is stored.
 MIN_PREFIX_CHARS: Final = 64
 CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, set)}
 
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
-# This describes the objects in a step's arguments. Each path maps to (object, contents before the edit).
+# This maps the path of each object in a step's arguments to a pair: the object, and its original contents.
 Known = Mapping[ObjectPath, tuple[Any, Contents]]
 
 
@@ -63,14 +62,15 @@ def _find_class(module: str, qualified_name: str, known: Known) -> Any:
 
 
 class EditWriter:
-    """Encodes the edits of one step. Its methods raise ``EDIT_ERRORS``."""
+    """Encodes the changes that one job step made to its arguments. Methods may raise any of ``EDIT_ERRORS``."""
 
     def __init__(self, known: Known, read: Callable[[Any], Contents]) -> None:
         """``read`` returns the present contents of an object."""
         self._known = known
         self._read = read
         self._paths = {id(value): path for path, (value, _) in known.items()}
-        # This maps the ``id()`` of each new object to a serial number. Repeated occurrences store only the number.
+        # This maps the ``id()`` of each new object to a serial number. If the object appears again, only its number is
+        # encoded.
         self._numbers: dict[int, int] = {}
 
     def edit(self, before: Any, value: Any) -> list[Any]:
@@ -122,8 +122,8 @@ class EditWriter:
         number = self._numbers.setdefault(id(value), len(self._numbers))
         if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
             return ["value", number, _snapshots().write(value)]
-        # If the new object replaces an object of the same type, store only the difference between them. This keeps an
-        # assignment such as ``state.items = [*state.items, item]`` small.
+        # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
+        # [*state.items, item]`` stores only ``item``.
         if replaced is not None:
             before = self._known[replaced][1]
             return ["copy", number, replaced, self.edit(before, value)]
@@ -144,11 +144,11 @@ def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
 
 
 class EditReader:
-    """Decodes the edits of one step, in their order. Its methods raise ``EDIT_ERRORS``."""
+    """Decodes the output of one ``EditWriter``, in the order written. Methods may raise any of ``EDIT_ERRORS``."""
 
     def __init__(self, known: Known) -> None:
         self._known = known
-        # These are the objects that have been rebuilt so far. Later edits refer to them by number.
+        # This holds the objects decoded so far, by the serial number that ``EditWriter`` gave them.
         self._new: dict[int, Any] = {}
 
     def edited(self, before: Contents, edit: list[Any]) -> Any:
@@ -186,7 +186,10 @@ class EditReader:
         return form
 
     def _build(self, name: str, number: int, details: list[Any]) -> None:
-        """Rebuild an object as ``_new[number]``. Containers are registered before they are filled, to allow cycles."""
+        """Decode an object, and store it in ``_new[number]``.
+
+        A container is stored before its items are decoded, because an item may refer back to the container.
+        """
         if name == "value":
             self._new[number] = _snapshots().read(details[0])
             return
