@@ -5,8 +5,8 @@ Run: ``python perf/patterns.py --case majordomo/1``.
 Each client, broker and worker is a process, and uses unencrypted TCP on loopback. Cases that end in ``/1`` measure the
 latency of one 64 B request at a time. The others measure the throughput for the message size in their name.
 
-The goal is an overhead of at most 20%, or 10% for gap detection and transfer. Titanic, Clone and the last-value cache
-are not measured: their cost is storage, for which bare sockets have no equivalent.
+The goal is an overhead of at most 20% (10% for the ``gap-detection`` and ``transfer`` cases). The Titanic, Clone and
+last-value cache patterns are not measured. Their main cost is storing messages, which plain sockets do not do.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ def measure_requests(channel: Channel, job: Job, request: Callable[[bytes], obje
 def send_flow(
     channel: Channel, job: Job, send: Callable[[bytes], object], rest: Callable[[], object] | None = None
 ) -> None:
-    """Send warm-up messages until the receiver has one. Then send the messages to measure.
+    """Send warm-up messages until the receiver confirms that one has arrived. Then send the measured messages.
 
-    ``rest`` is an optional callback that processes the sending socket's events. It is called after each warm-up
-    message, and in an endless loop after the last measured message.
+    Some senders must process socket events to keep working. They pass a callback for that as ``rest``. It is called
+    after each warm-up message. Once all messages are sent, it is called in an endless loop.
     """
     while not channel.told_within(0.01):
         send(bytes(job.size - 1))
@@ -97,7 +97,8 @@ def measure_flow(channel: Channel, job: Job, receive: Callable[[], bytes]) -> No
 
 # -- the baselines: the same sockets and frames in bare pyzmq ----------------------------------------------------------
 
-WINDOW = 64  # chunks in flight, as in ``zmesh.patterns.Window``
+# This limits the number of chunks in flight during a transfer. It matches ``zmesh.patterns.Window``.
+WINDOW = 64
 
 
 def echo(channel: Channel, job: Job) -> None:
@@ -211,8 +212,8 @@ def push(channel: Channel, job: Job) -> None:
 ANYWHERE = "tcp://127.0.0.1:*"
 NOBODY = "tcp://127.0.0.1:1"
 SERVICE = "echo"
-# This option removes the high-water mark, to match the baselines. That is safe, because a run's message count is
-# limited.
+# This option removes the limit on the send queue, as in the baselines. The queue cannot grow forever, because each run
+# sends a fixed number of messages.
 UNBOUNDED = {int(zmq.SNDHWM): 0}
 
 
@@ -221,7 +222,7 @@ def _same(frames: list[bytes]) -> list[bytes]:
 
 
 def lazy_pirate(channel: Channel, job: Job) -> None:
-    """Time requests to a bare ROUTER, or to ``paranoid_queue``."""
+    """Measure the request latency of a ``LazyPirateClient``."""
     with patterns.LazyPirateClient(job.address.split()[0]) as client:
         measure_requests(channel, job, client.request)
 
@@ -306,14 +307,14 @@ def numbered(channel: Channel, job: Job) -> None:
 
 
 def espresso(channel: Channel, job: Job) -> None:
-    """Run the proxy between a bare publisher and a bare subscriber."""
+    """Run an ``EspressoProxy`` between a publisher and a subscriber that both use plain pyzmq."""
     with patterns.EspressoProxy(job.address, ANYWHERE, ANYWHERE, options=UNBOUNDED) as proxy:
         channel.tell(address=proxy.endpoint("subscribers"))
         proxy.run()
 
 
 def black_box(channel: Channel, job: Job) -> None:
-    """Run the reader between a bare publisher and a bare worker."""
+    """Run a ``BlackBoxReader`` between a publisher and a worker that both use plain pyzmq."""
     with patterns.BlackBoxReader(job.address, [ANYWHERE], waiting=0) as reader:
         channel.tell(address=reader.endpoint("worker 0"))
         reader.run()
@@ -403,7 +404,7 @@ def _metrics(report: Values, job: Job) -> Measured:
 
 
 def contenders(case: str, scale: float) -> Iterator[Contender]:
-    """Yield the pattern and its bare baseline."""
+    """Yield the two contenders of a benchmark case: the zmesh pattern, and its equivalent in plain pyzmq."""
     size = int(case.partition("/")[2])
     count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
@@ -412,7 +413,7 @@ def contenders(case: str, scale: float) -> Iterator[Contender]:
 
 
 def _measure_anew(jobs: Sequence[Job]) -> Measured:
-    """Measure with a new free port, because some servers cannot choose their own."""
+    """Pick a free port, and measure one run. Some servers cannot pick a port themselves."""
     listen = f"tcp://127.0.0.1:{free_port()}"
     return measure([replace(job, listen=listen) for job in jobs])
 

@@ -1,4 +1,4 @@
-"""The cases and systems of ``perf/compare.py``, and the Markdown page and the chart of its results."""
+"""Defines the workloads and libraries that ``perf/compare.py`` measures, and renders the results as a page."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class System:
 
     name: str
     package: str  # the package to download, or "" if it is installed with zmesh
-    # These three fields describe the API that each kind of case uses.
+    # These three fields say which API of the library is used for one-way messages, requests and fan-out.
     one_way: str
     requests: str
     fan_out: str
@@ -126,7 +126,10 @@ class Case:
         return {key: counts[number] for key, counts in COUNTS.items() if counts[number]}
 
     def transports_of(self, key: str) -> list[str]:
-        """Return a system's transports for this case. zmesh's fan-out skips TLS, which its broadcasts never use."""
+        """Return the transports to measure for the system ``key``.
+
+        The fan-out case omits TLS for zmesh, because zmesh does not send these broadcasts over TLS.
+        """
         return [each for each in SYSTEMS[key].transports if (key, self.kind, each) != (OURS, "fan-out", TLS)]
 
 
@@ -262,7 +265,7 @@ def measured_cases(report: Mapping[str, Any]) -> list[Case]:
 
 
 def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[Standing]:
-    """Return a case's encrypted or unencrypted contenders, the fastest first."""
+    """Return the results of a case, fastest first. ``kind`` selects "encrypted" or "unencrypted" transports."""
     by_name = {(row["variant"], row["metric"]): row for row in rows}
     # The report stores throughput ratios only for messages per second. The ratio for megabytes per second is the same,
     # because all systems send messages of the same size.

@@ -27,7 +27,8 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
 FIRST_WINDOW = 65_535  # HTTP/2's initial flow-control window, in bytes
-OUR_WINDOW = 1 << 30  # large enough to last for a whole run
+# This is the client's receive window, in bytes. It is so large that a benchmark run never exhausts it.
+OUR_WINDOW = 1 << 30
 READ_BYTES = 1 << 20
 PATH = b"/etcdserverpb.KV/Put"
 
@@ -52,7 +53,7 @@ def _headers() -> bytes:
 
 
 def _message(key: bytes, value: bytes) -> bytes:
-    """Encode a ``PutRequest`` with the fields key (1) and value (2), after gRPC's five-byte prefix."""
+    """Encode a gRPC message: a five-byte prefix, followed by a protobuf ``PutRequest`` for ``key`` and ``value``."""
     size = len(value)
     length = bytes([size & 0x7F | 0x80, size >> 7]) if size > 127 else bytes([size])
     request = b"\x0a" + bytes([len(key)]) + key + b"\x12" + length + value
@@ -139,7 +140,7 @@ class RivalMissing(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rival:
-    """Describes how to download and start a server. ``role`` names the function in ``ROLES`` that is its client."""
+    """Describes how to download and start a competing server. ``ROLES[role]`` is the client that benchmarks it."""
 
     name: str
     variant: str
@@ -315,10 +316,10 @@ def _send_all(pipelines: list[_Pipeline], count: int) -> int:
 
 
 def redis(channel: Channel, job: Job) -> None:
-    """Time ``XADD log * v PAYLOAD``, whose reply is ``$LENGTH CRLF ID CRLF``.
+    """Time appending messages to a Redis stream with ``XADD``. Each reply has two lines.
 
-    The messages in flight are spread over ``job.subscribers`` connections. More connections are faster, because Redis
-    reads only 16 KiB, or about 50 messages, from each connection between two fsyncs.
+    ``job.subscribers`` is the number of connections to use. Redis reads only 16 KiB (about 50 messages) per connection
+    before each fsync, so more connections let it write more messages per fsync.
     """
     words = (b"XADD", b"log", b"*", b"v", bytes(job.size))
     one = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)

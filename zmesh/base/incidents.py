@@ -19,25 +19,26 @@ from zmesh.base.model import message_sources
 from zmesh.base.public import exported_from
 
 UNKNOWN: Final = "an unknown address"
-# At most this many sources are tracked per kind of incident, because an attacker can use any number of addresses.
+# For each kind of incident, the log remembers at most this many sources (node names or addresses). Without a limit, an
+# attacker could exhaust memory by connecting from many addresses.
 MAX_SOURCES: Final = 1024
 
 
 @exported_from("zmesh")
 class IncidentKind(enum.StrEnum):
-    """The kinds of incidents that zmesh reports. Compare ``Incident.kind`` to them with ``==``."""
+    """The kinds of incidents that zmesh reports. ``Incident.kind`` is a plain string, so compare it with ``==``."""
 
     # Finding other nodes
     NOBODY_ANSWERED = "nobody_answered"
     """This node tried to join the mesh, but no node answered at the configured addresses."""
     NOBODY_FOUND = "nobody_found"
-    """No node answers at the remembered addresses of members."""
+    """This node tried the last known addresses of the mesh's members, but no node answered."""
     SEED_UNANSWERED = "seed_unanswered"
     """A bootstrap address does not answer, and is being retried."""
     DISCOVERY_FAILED = "discovery_failed"
     """A discovery method does not work."""
     NOT_ADVERTISED = "not_advertised"
-    """This node does not advertise a forwarded port, because the port leads to another program."""
+    """This node found a port mapping that forwards to another program, so it does not advertise that port to peers."""
     UNUSABLE_ADDRESS = "unusable_address"
     """This node is configured to announce an address that others cannot reach."""
     ADDRESSES_UNREADABLE = "addresses_unreadable"
@@ -47,7 +48,7 @@ class IncidentKind(enum.StrEnum):
     OTHER_MESH = "other_mesh"
     """This node discovered another mesh, or received a policy or CA decision that belongs to another mesh."""
     FOREIGN_MESH = "foreign_mesh"
-    """The program at an address is not a node of this mesh."""
+    """This node tried to connect to a peer, but reached a program that is not a node of this mesh."""
 
     # Connections
     ONE_SIDED = "one_sided"
@@ -67,13 +68,13 @@ class IncidentKind(enum.StrEnum):
     NO_MORE_FILES = "no_more_files"
     """The process has reached its limit of open files."""
     NO_UNIX_SOCKET = "no_unix_socket"
-    """Nodes of this machine must reach this node over TCP, because it has no Unix socket."""
+    """This node has no Unix socket, so other nodes on the same machine must connect to it over TCP."""
     NO_TLS = "no_tls"
     """This node has no certificate for TLS, and gets messages over ZeroMQ."""
     REFUSED_BY_PEER = "refused_by_peer"
-    """Another node refused this node."""
+    """Another node rejected this node's handshake."""
     REFUSED_KEY = "refused_key"
-    """A client's key has no certificate, or the client expects another server key."""
+    """A CURVE handshake failed. Either the client's key has no certificate, or the client used the wrong server key."""
     REFUSED_CERTIFICATE = "refused_certificate"
     """A peer's certificate is not valid in this mesh."""
     REFUSED_MECHANISM = "refused_mechanism"
@@ -83,13 +84,13 @@ class IncidentKind(enum.StrEnum):
     REFUSED_INTRODUCTION = "refused_introduction"
     """This node rejected another node's handshake."""
     REFUSED_UNIX_CONNECTION = "refused_unix_connection"
-    """A process of this machine did not prove that it is a member."""
+    """A local process connected to this node's Unix socket, but did not prove that it belongs to the mesh."""
     REFUSED_TLS_CONNECTION = "refused_tls_connection"
     """A client of the TLS port did not prove that it is a member."""
     REFUSED_RELAY_CONNECTION = "refused_relay_connection"
     """A client of the relay's port failed to authenticate."""
     MALFORMED_HANDSHAKE = "malformed_handshake"
-    """A client does not use ZeroMQ."""
+    """A client connected, but did not send a valid ZeroMQ handshake."""
     ABANDONED_HANDSHAKE = "abandoned_handshake"
     """A client hung up during the handshake."""
     SILENT_CONNECTION = "silent_connection"
@@ -101,11 +102,11 @@ class IncidentKind(enum.StrEnum):
     DUPLICATE_NAME = "duplicate_name"
     """Two running nodes have the same name."""
     SUPERSEDED = "superseded"
-    """The mesh knows a newer process with this node's name."""
+    """A newer process has joined the mesh under this node's name."""
     RENUMBERED = "renumbered"
-    """This node raised its incarnation number, because the mesh remembered a higher one."""
+    """This node raised its incarnation number, because an earlier run of the node had used a higher number."""
     RENUMBERING_FAILED = "renumbering_failed"
-    """This node needs a higher incarnation number, but cannot store it."""
+    """This node needs to raise its incarnation number, but cannot write the new number to disk."""
     RECORD_TOO_LARGE = "record_too_large"
     """The list of this node's agents is too large to announce."""
     VIEW_TOO_LARGE = "view_too_large"
@@ -121,13 +122,13 @@ class IncidentKind(enum.StrEnum):
     RENEWAL_FAILED = "renewal_failed"
     """This node's certificate could not be renewed."""
     RENEWAL_REFUSED = "renewal_refused"
-    """This node did not renew the certificate of another machine."""
+    """This node refused another machine's request to renew a certificate."""
     UNUSABLE_CERTIFICATE = "unusable_certificate"
-    """The gateway cannot use its changed certificate file."""
+    """The gateway's certificate file has changed, and the new certificate is invalid."""
     REVOKED = "revoked"
     """A node was revoked."""
     REINSTATED = "reinstated"
-    """A revoked node may join again."""
+    """A node's revocation was lifted, so the node is allowed to join again."""
     INVENTORY_NOT_STORED = "inventory_not_stored"
     """The list of the mesh's machines could not be written to disk."""
     RULINGS_NOT_STORED = "rulings_not_stored"
@@ -143,7 +144,7 @@ class IncidentKind(enum.StrEnum):
     AUDIT_RESTORED = "audit_restored"
     """The audit log can be written again after a failure."""
     AUDIT_CHANGED = "audit_changed"
-    """A peer has countersigned entries that differ from this node's audit log."""
+    """Entries in this node's audit log have changed since a peer countersigned them."""
     AUDIT_REWOUND = "audit_rewound"
     """A peer's audit log has lost entries that this node has countersigned."""
 
@@ -169,7 +170,7 @@ class IncidentKind(enum.StrEnum):
     HANDLERS_STUCK = "handlers_stuck"
     """Messages are waiting, because all of an agent's concurrent handlers hang."""
     TOO_MANY_GROUPS = "too_many_groups"
-    """A peer publishes to more groups than this node can follow."""
+    """A peer publishes to so many groups that this node cannot keep track of them all."""
     DEAD_LETTER = "dead_letter"
     """The handler of a durable message has failed too often."""
     DEAD_LETTER_DROPPED = "dead_letter_dropped"
@@ -183,33 +184,33 @@ class IncidentKind(enum.StrEnum):
     MESSAGES_WAITING = "messages_waiting"
     """Durable messages are waiting for an agent that is offline."""
     WORK_FAILED = "work_failed"
-    """A singleton or periodic work has raised an error."""
+    """A singleton or a periodic task has raised an error."""
     WORK_GOES_ON = "work_goes_on"
-    """Cancelled work is still running, so it may run on two nodes at once."""
+    """A task is still running after it was cancelled. Another node might start the same task in the meantime."""
     WORK_PUT_OFF = "work_put_off"
-    """A singleton or periodic task backs off, because processes died while running it."""
+    """Processes have died while running a singleton or periodic task, so the task's next start is delayed."""
     WORK_WAITS = "work_waits"
-    """A singleton or periodic work cannot run, because the Raft store cannot be used."""
+    """A singleton or a periodic task cannot run, because the Raft store is unavailable."""
     RUN_OVERDUE = "run_overdue"
     """A run of periodic work has not ended, so the next run is skipped."""
     LEASE_LOST = "lease_lost"
     """This node has lost a lease, for example that of a lock, an election or a singleton."""
     SLOW_LEASE = "slow_lease"
-    """The Raft store renews leases slowly, so failover to another node would take longer."""
+    """The Raft store is slow to renew leases. zmesh compensates with longer leases, which would delay a failover."""
     INTERVAL_DIFFERS = "interval_differs"
     """Two nodes registered the same periodic task with different intervals."""
     SHARED_WORK_NAME = "shared_work_name"
-    """Two nodes registered periodic tasks of the same name from different files."""
+    """Two nodes registered periodic tasks that have the same name, but are defined in different source files."""
     RUNS_LEFT_OUT = "runs_left_out"
     """Runs of periodic work were skipped."""
     JOBS_WAITING = "jobs_waiting"
-    """This node is waiting for a job that no worker can run, or this node lacks permission to run jobs."""
+    """This node is waiting for a job that no worker can run. Also reported if this node is not allowed to run jobs."""
     JOBS_STALLED = "jobs_stalled"
-    """This node cannot store a step, a result or a claim of a job, and tries again."""
+    """This node cannot write a job's progress to the Raft store, and keeps retrying."""
     JOBS_BLOCKED = "jobs_blocked"
-    """The code of a job has diverged from its history, so the job waits for an operator."""
+    """A job cannot resume, because its code no longer matches its recorded steps. An operator must intervene."""
     JOBS_UNDECODABLE = "jobs_undecodable"
-    """No worker's code accepts the arguments of a job, so the job waits."""
+    """A job is waiting, because its arguments do not match the function's signature on any worker."""
     QUEUE_FULL = "queue_full"
     """A function's job queue has reached 80% of the size at which it refuses jobs."""
     QUEUE_STALLED = "queue_stalled"
@@ -219,7 +220,7 @@ class IncidentKind(enum.StrEnum):
     CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"
     """Jobs have waited a long time for a concurrency key that another job holds."""
     JOB_STEPS_UNUSED = "job_steps_unused"
-    """A resumed job finished without using all of its recorded steps, so it may have repeated work."""
+    """A resumed job did not reuse some step results from an earlier attempt. It may have done that work twice."""
     KEYED_FAILED = "keyed_failed"
     """The factory, handler or ``stop()`` of a keyed agent has raised an error."""
     KEYED_HUNG = "keyed_hung"
@@ -233,7 +234,7 @@ class IncidentKind(enum.StrEnum):
     WORKER_CRASH_LOOP = "worker_crash_loop"
     """A worker process of ``zmesh-node --workers`` keeps exiting."""
     WORKER_RESTART_FAILED = "worker_restart_failed"
-    """New code failed to start, so the old workers keep serving."""
+    """A new worker process failed to start during a rolling restart, so the old workers keep serving."""
 
     # Shared state
     STATE_NOT_STORED = "state_not_stored"
@@ -245,7 +246,7 @@ class IncidentKind(enum.StrEnum):
     CLOCK_SKEW = "clock_skew"
     """A write has a timestamp that is far ahead of this node's clock."""
     DISK_SET_BACK = "disk_set_back"
-    """This node's disk was rolled back: peers have writes from this node that the disk lacks."""
+    """This node's disk was rolled back to an older state. Peers still have the writes that this node has lost."""
     STORE_FULL = "store_full"
     """The Raft store or etcd has reached 80% of the size at which it refuses new work."""
     STRONG_FAILED = "strong_failed"
@@ -263,11 +264,11 @@ class IncidentKind(enum.StrEnum):
 
     # The disk
     DISK_FULL = "disk_full"
-    """The disk of the home directory has no room for new data."""
+    """The disk that holds this node's files has no room for new data."""
 
     # Damaged files (also used in ``JournalLoss``)
     CORRUPT_MESSAGE = "corrupt_message"
-    """A stored message fails its checksum, and is moved to the table ``damaged``."""
+    """A stored message has a wrong checksum, and was moved to an SQLite table named ``damaged``."""
     CORRUPT_ATTEMPTS = "corrupt_attempts"
     """A durable message's count of delivery attempts is damaged, and is reset to 0."""
     CORRUPT_MEMBERS = "corrupt_members"
@@ -277,11 +278,11 @@ class IncidentKind(enum.StrEnum):
     CORRUPT_SHARD = "corrupt_shard"
     """A shard of shared state was damaged, and is restored from its replicas."""
     CORRUPT_LOG = "corrupt_log"
-    """The Raft log was damaged, so the node does not vote until it is readmitted."""
+    """This node's Raft log was damaged. The node does not vote until it is added back as a voter."""
     REPAIRED_STREAM = "repaired_stream"
-    """A stream's damaged sequence number was restored from its second copy."""
+    """Stored metadata of durable messages, such as a sequence number, was damaged and has been repaired."""
     REPAIRED_HARD_STATE = "repaired_hard_state"
-    """A damaged Raft term and vote were restored from their second copy."""
+    """The stored Raft term and vote were damaged, and were restored from a redundant copy."""
 
     # Protocol errors by a peer (also used in ``ProtocolViolation``)
     WRONG_VERSION = "wrong_version"
@@ -303,11 +304,11 @@ class IncidentKind(enum.StrEnum):
     IMPOSSIBLE_MATCH = "impossible_match"
     """A replica claims a longer log than the leader has."""
     TOO_MANY_WATCHES = "too_many_watches"
-    """A peer watches more strong keys than allowed."""
+    """A peer tried to watch too many keys of the Raft store."""
     NO_STRONG_STORE = "no_strong_store"
     """A peer sent a Raft request to this node, but this node has no Raft replica."""
     FORGED_BROADCAST = "forged_broadcast"
-    """A broadcast has no valid signature of its origin."""
+    """A broadcast lacks a valid signature from the node that supposedly sent it."""
     FORGED_POLICY = "forged_policy"
     """A policy has an invalid signature."""
     FORGED_RECORD = "forged_record"
@@ -327,7 +328,7 @@ class IncidentKind(enum.StrEnum):
     MALFORMED_RULING = "malformed_ruling"
     """A CA decision, such as a revocation, is malformed."""
     MALFORMED_STATE = "malformed_state"
-    """A message about shared state names an unknown service."""
+    """A message about shared state or jobs has an unknown type, or cannot be decoded."""
     MALFORMED_CAUSES = "malformed_causes"
     """The metadata that tracks the causal order of writes cannot be decoded."""
     MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"
@@ -348,7 +349,7 @@ class Incident(Struct, frozen=True, kw_only=True):
     """
 
     kind: str
-    """The value of an ``IncidentKind``, or the word that a program passed to ``report_incident``."""
+    """An ``IncidentKind`` value, or a custom string that your program passed to ``report_incident``."""
     reason: str
     """What happened, and what to do."""
     source: str
@@ -371,7 +372,8 @@ class IncidentLog:
     def __init__(self, notify: Callable[[Incident], None]) -> None:
         self._notify = notify
         self._counts: Counter[IncidentKind] = Counter()
-        # The reported sources are kept per kind, so that a flood of one kind cannot hide another kind.
+        # This maps each kind to the sources that have already been reported. ``MAX_SOURCES`` applies to each kind
+        # separately, so a flood of one kind cannot suppress reports of other kinds.
         self._reported: dict[IncidentKind, dict[str, None]] = {}
         # Incidents with an unknown source wait here until ``flush_nameless`` reports them. The values are reasons.
         self._nameless: dict[IncidentKind, str] = {}
@@ -379,9 +381,10 @@ class IncidentLog:
         self._lasting: dict[IncidentKind, dict[str, Incident]] = {}
 
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
-        """Count an incident, and report it if it is new. Returns whether it was reported.
+        """Count an incident, and report it unless it is a repeat. Return whether it was reported.
 
-        With ``always=True``, the incident is reported even if it is a repeat, and it is not counted.
+        A repeat has the same kind and source as an earlier incident. ``always=True`` skips both the counting and the
+        check for repeats.
         """
         if always:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
@@ -390,9 +393,11 @@ class IncidentLog:
         return self._report_if_new(kind, source, reason)
 
     def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False) -> None:
-        """Report an ongoing fault, and list it in ``problems`` until ``end``. Later calls only update its reason.
+        """Report an ongoing fault. ``problems`` lists the fault until ``end`` is called.
 
-        With ``is_quiet``, the fault is listed but not reported. Use that if the fault does not affect this node.
+        If the fault has already been reported, this only updates its reason.
+
+        ``is_quiet=True`` lists the fault without reporting it. Use this for faults that do not affect this node.
         """
         lasting = self._lasting.setdefault(kind, {})
         if source in lasting and (is_quiet or lasting[source].count):
@@ -422,25 +427,25 @@ class IncidentLog:
         return list(self._lasting.get(kind, ()))
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
-        """Forget the reports of one kind about a machine's nodes, so that a new incident is reported again."""
+        """Forget that ``kind`` was reported for the nodes on ``machine``. The next such incident will count as new."""
         reported = self._reported.get(kind, {})
         for source in [source for source in reported if source.partition("/")[0] == machine]:
             del reported[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
-        """Count an incident with an unknown source. ``flush_nameless`` reports it, if it is the first of its kind."""
+        """Count an incident whose source is unknown, and store it for ``flush_nameless`` to report."""
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 
     def flush_nameless(self) -> None:
-        """Report the incidents that ``report_nameless`` has stored. Call this regularly."""
+        """Report the incidents stored by ``report_nameless``, skipping kinds already reported. Call this regularly."""
         while self._nameless:
             kind, reason = self._nameless.popitem()
             if kind not in self._reported:
                 self._report_if_new(kind, UNKNOWN, reason)
 
     def counts(self) -> dict[str, int]:
-        """The number of incidents of each kind. Safe in any thread."""
+        """Return the number of incidents of each kind. This method is thread-safe."""
         return {str(kind): count for kind, count in dict(self._counts).items()}
 
     def _report_if_new(self, kind: IncidentKind, source: str, reason: str) -> bool:

@@ -48,7 +48,10 @@ class Cron:
         self.next_after(DAY_MS)
 
     def next_after(self, time_ms: int) -> int:
-        """Return the first scheduled time after ``time_ms``. Intervals count from the epoch, so all workers agree."""
+        """Return the first scheduled time after ``time_ms``.
+
+        A fixed interval is counted from the Unix epoch, so that all workers compute the same times.
+        """
         if self._interval_ms is not None:
             return (time_ms // self._interval_ms + 1) * self._interval_ms
         # The fields have been validated, so cronsim can fail only on an impossible date, such as 30 February.
@@ -85,7 +88,7 @@ class Cron:
         return found_ms
 
     def count_between(self, after_ms: int, before_ms: int) -> int:
-        """Count the occurrences strictly between two times, up to ``MAX_COUNTED_SKIPS``."""
+        """Count the scheduled runs strictly between two times. Stop counting at ``MAX_COUNTED_SKIPS``."""
         for count in range(MAX_COUNTED_SKIPS):
             after_ms = self.next_after(after_ms)
             if after_ms >= before_ms:
@@ -110,9 +113,10 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def new(cls, cron: Cron, now_ms: int, last_ms: int) -> ScheduleState:
-        """Create the state of a new schedule, whose first run is the next scheduled time.
+        """Create the state of a new schedule. Its first run is the first scheduled time after ``now_ms``.
 
-        The past day is marked as done, so that a scheduler whose clock is behind starts no earlier run.
+        The past day is marked as done. Otherwise, a node whose clock is behind could start a run that was due before
+        the schedule existed.
         """
         return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
 
@@ -131,7 +135,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         return (self.cron, self.timezone) == (cron.expression, cron.timezone)
 
     def next_ms(self, cron: Cron, now_ms: int) -> int:
-        """Return the scheduled time of the next run. If that time is not after ``now_ms``, the run is due."""
+        """Return the scheduled time of the next run. A time at or before ``now_ms`` means that the run is due."""
         occurrence_ms = cron.latest(now_ms) or cron.next_after(now_ms)
         for first_ms, last_ms in self.spans:
             if first_ms <= occurrence_ms <= last_ms:
@@ -147,8 +151,8 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
             gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
-            # Merge the two closest time ranges. Never merge across the gap after this run, because the upcoming runs in
-            # that gap would then count as done.
+            # There are too many time ranges, so merge the two closest ones. Merging marks the time between them as
+            # done. The gap right after this run contains the upcoming runs, so exclude that gap.
             gaps.pop(len(earlier), None)
             at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]

@@ -18,7 +18,7 @@ from zmesh.security import Unreached
 
 
 class TopicSource(Struct, frozen=True):
-    """A node that publishes to a topic. ``agents`` names the node's live agents that published most recently."""
+    """A node that publishes to a topic. ``agents`` names its recent publishers, omitting agents that have closed."""
 
     node_id: str
     agents: list[str]
@@ -59,7 +59,10 @@ class TopicListing(Struct, frozen=True):
 
 
 async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> TopicListing:
-    """List the topics that match ``pattern``, if the client is allowed to subscribe to them. Raises ``UsageError``."""
+    """List the topics that match ``pattern``. Omit topics that the client is not allowed to subscribe to.
+
+    Raises ``UsageError`` if the pattern is invalid.
+    """
     entries, unreached = await node_of(rights.network).topic_list.collect(pattern, timeout_s)
     topics: dict[str, TopicSummary] = {}
     consumers: list[TopicConsumer] = []
@@ -88,7 +91,7 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
 
 
 def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicConsumer], pattern: str) -> None:
-    """Add each subscriber to the topics that it receives. A wildcard that matches no topic is listed separately."""
+    """Add each subscriber to the matching entries of ``topics``. If none matches, add an entry for its pattern."""
     index: WildcardIndex[TopicConsumer] = WildcardIndex()
     for each in consumers:
         index.add(each.pattern, each)
@@ -104,7 +107,10 @@ def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicC
 
 
 def _mark_slow_node(topic: TopicSummary, node_id: str) -> None:
-    """Mark a lagging node's subscribers as slow, unless one of them is already known to cause the lag."""
+    """Mark the subscribers on ``node_id`` as slow, because a publisher has reported that the node is lagging.
+
+    If one of these subscribers is already marked, assume that it causes the lag, and leave the others unmarked.
+    """
     affected = [each for each in topic.subscribers if each.node_id == node_id and each.mode == "all"]
     if not any(each.is_slow for each in affected):
         topic.subscribers = [
@@ -128,10 +134,12 @@ async def observing(
     last_values: bool = False,
     keeps_durable: bool = False,
 ) -> AsyncIterator[AsyncIterator[AgentMessage | MissedMessages]]:
-    """Make ``agent`` an observer of ``groups`` until the agent closes. The agent must not have a handler.
+    """Subscribe ``agent`` to ``groups`` as an observer, and yield an iterator of its messages.
 
-    Yields an iterator of the agent's messages. Skipped messages are reported as ``MissedMessages``. If
-    ``keeps_durable`` is true, durable messages are never skipped. Raises ``Refused`` or ``UsageError``.
+    An observer that falls behind skips messages instead of slowing the publishers. The iterator reports each gap as
+    ``MissedMessages``. With ``keeps_durable=True``, durable messages are never skipped.
+
+    The agent must not have a handler. It stays subscribed until it closes. Raises ``Refused`` or ``UsageError``.
     """
     node = node_of(network)
     manager = node.agent_manager

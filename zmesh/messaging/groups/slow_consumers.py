@@ -14,14 +14,14 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.messaging.runtime import NodeRuntime
 
-# An agent may stall a publisher for this long. The limit must be below ``LAG_LIMIT_S``, after which the publisher stops
-# waiting for the whole node. The other agents of the node would then miss messages too.
+# This is how long one agent is allowed to stall a publisher. It must be less than ``LAG_LIMIT_S``. After a stall of
+# ``LAG_LIMIT_S``, the publisher stops waiting for this node, and even the node's healthy agents could miss messages.
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0
-# ``is_behind`` reports an agent that has had a backlog for this long.
+# An agent counts as "behind" once it has had a backlog for this many seconds.
 BEHIND_S: Final = 2.0
 CHECK_INTERVAL_S: Final = 0.25
-# A slow agent's missed messages are counted per publisher and group, and reported when the agent recovers. Each agent
-# has at most this many counters. Losses that would need another counter are reported immediately.
+# This is the maximum number of gaps stored for a slow agent. A gap is a range of messages that the agent missed from
+# one publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
 
 
@@ -43,7 +43,8 @@ class ConsumerCredit(Struct, eq=False):
     """Counts the bytes that one agent has received from one source, but has not handled yet."""
 
     consumer: Consumer
-    # This is None once the agent is marked as slow, because its messages then no longer use the source's credit.
+    # The source gets its credit back as the agent handles messages. This is None for a slow consumer, because sources
+    # do not wait for slow consumers.
     source: GroupSource | None
     topic: bytes
     size: int = 0
@@ -70,8 +71,8 @@ class Consumer:
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         self.held_bytes = 0
-        # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is a periodic copy of that
-        # count, which is used to detect progress.
+        # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is its value at the last
+        # periodic check. If the two differ, the agent has made progress.
         self.released_bytes = self.checked_bytes = 0
         self.progress_at = 0.0
         # This is the value of ``held_bytes`` when the agent was marked as slow. It is 0 if the agent is not slow.
@@ -83,11 +84,13 @@ class Consumer:
 
 
 class SlowConsumers:
-    """Tracks the credit that each local agent holds, and stops waiting for agents that hold it too long.
+    """Keeps one stuck agent from blocking the delivery of published messages to other agents.
 
-    The agents of a node share the credit of each publisher, so one stuck agent would stall them all. An agent that
-    stalls a publisher for ``HOLD_UP_S`` is marked as a *slow consumer*, and publishers stop waiting for it. A slow
-    consumer still gets the messages that fit into its buffer, and is told which messages it has missed.
+    A publisher gets its credit back only as this node's agents handle its messages, so a stuck agent stalls the
+    publisher. If the stall delays other agents for ``HOLD_UP_S``, the stuck agent is marked as a *slow consumer*.
+
+    Publishers do not wait for a slow consumer. It gets the messages that fit into its buffer, and is told which
+    messages it has missed.
     """
 
     def __init__(
@@ -110,11 +113,12 @@ class SlowConsumers:
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
     ) -> ConsumerCredit | None:
-        """Return the ``ConsumerCredit`` that counts an agent's unhandled messages from ``source``. Pass it to ``hold``.
+        """Return the counter of an agent's unhandled bytes from ``source``, or None if the agent's buffer is full.
 
-        Returns None if the agent's buffer is full. In that case, call ``skip``.
+        Call this before delivering messages to the agent. Then pass the counter to ``hold``, or call ``skip`` if the
+        result is None.
 
-        If the new messages are urgent, pass their size as ``urgent_bytes``.
+        For urgent messages, pass their size as ``urgent_bytes``. A full buffer still accepts some urgent messages.
         """
         consumer = self._consumers.get(agent_id)
         if consumer is None:
@@ -128,7 +132,10 @@ class SlowConsumers:
         return ConsumerCredit(consumer, None, topic)
 
     def hold(self, credit: ConsumerCredit, size: int) -> int:
-        """Add ``size`` bytes to an agent's backlog. Returns the credit used: ``size``, or 0 for a slow consumer."""
+        """Add ``size`` bytes to an agent's backlog, and return how much of the publisher's credit they use.
+
+        The result is normally ``size``. It is 0 for a slow consumer, because publishers do not wait for slow consumers.
+        """
         consumer = credit.consumer
         source = credit.source
         if consumer not in self._holding:
@@ -145,7 +152,7 @@ class SlowConsumers:
         return size
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
-        """Count messages that a slow consumer has no room for."""
+        """Record that a slow consumer has missed ``count`` messages, starting at sequence number ``first``."""
         detail = f"agent {agent_id} is a slow consumer: its mailbox was still full of earlier messages"
         self._runtime.losses.record(
             LossCause.TOPIC_GAP,
@@ -164,7 +171,10 @@ class SlowConsumers:
             self._missed(agent_id, origin, first, count)
 
     def never_stall_for(self, agent_id: int) -> None:
-        """Never let this agent stall publishers indefinitely, even if it is their only receiver."""
+        """Allow this agent to be marked as a slow consumer even if it delays no other agent.
+
+        By default, a publisher keeps waiting for an agent that is its only receiver.
+        """
         self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
 
     def is_behind(self, agent_id: int) -> bool:
@@ -224,10 +234,10 @@ class SlowConsumers:
             source.release(credit.size)
 
     def _check_slow_consumer(self, consumer: Consumer) -> None:
-        """Check whether a slow consumer is recovering.
+        """Handle the recovery of a slow consumer.
 
-        Once its buffer is half empty, the agent is told which messages it has missed. The agent stops counting as slow
-        once it has also cleared three quarters of the backlog that it had when it was marked.
+        Nothing happens until the agent's buffer is half empty. The agent is then told which messages it has missed. If
+        its backlog has also shrunk to a quarter of ``lagged_bytes``, the agent no longer counts as slow.
         """
         if consumer.held_bytes > self._room_bytes // 2:
             return

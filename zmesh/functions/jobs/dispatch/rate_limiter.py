@@ -14,9 +14,9 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-# After a job starts, its rate-limit permit is unavailable for a cooldown period. A new dispatcher uses another
-# machine's timestamp to compute the remaining cooldown. That timestamp may be wrong, so the dispatcher never shortens a
-# cooldown to less than this.
+# Each job start makes a rate-limit permit unavailable for a cooldown period. At startup, a dispatcher may find a permit
+# whose timestamp says that the cooldown is over. The timestamp could come from a wrong clock, so the dispatcher repeats
+# the cooldown to be safe. This is the maximum length of that extra wait.
 MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
@@ -31,14 +31,16 @@ class RatePermit(Struct, array_like=True, frozen=True):
 class RateLimiter:
     """Limits the rate of job starts. Each start uses a permit, which is then unavailable for a cooldown period.
 
-    A limit of N starts per second has N permits, each of which is a key in the store. A worker takes a permit when it
-    claims a job, and returns the permit once the job has started. The cooldown begins when the dispatcher sees that the
-    permit was returned, or that its worker is gone. It is measured on the dispatcher's monotonic clock, so neither a
-    wrong wall clock nor a delayed message can shorten it.
+    A limit of N starts per second has N permits. Each permit is a key in the Raft store. A worker takes a permit when
+    it claims a job, and returns the permit once the job has started. If the worker disappears, its permits count as
+    returned.
+
+    The dispatcher starts the cooldown when it sees a returned permit. It uses its own monotonic clock, so neither a
+    wrong wall clock nor a delayed message can shorten the cooldown.
     """
 
     def __init__(self, store: JobStore, limit: StartRate, workers: Container[str], wakeup: asyncio.Event) -> None:
-        """``workers`` has the registered workers. ``wakeup`` is set when a permit becomes free."""
+        """``workers`` contains the names of the registered workers. ``wakeup`` is set when a permit becomes free."""
         self._store = store
         self._workers = workers
         self._wakeup = wakeup
@@ -55,19 +57,19 @@ class RateLimiter:
         return bool(self._free)
 
     def reserve(self) -> tuple[int, int]:
-        """Reserve a free permit until ``release``, and return its number and revision. Check ``has_permit`` first."""
+        """Reserve a free permit, and return its number and store revision. Call this only if ``has_permit`` is true."""
         key = next(iter(self._free))
         del self._free[key]
         return int(key.removeprefix(self._store.keys.permit)), self._revisions[key]
 
     def release(self, number: int, revision: int) -> None:
-        """Undo ``reserve``. This does nothing if a worker has used the permit, which changes the permit's revision."""
+        """Free a reserved permit, unless its revision has changed. A new revision means that a worker has used it."""
         key = f"{self._store.keys.permit}{number}"
         if self._revisions[key] == revision:
             self._free[key] = None
 
     def update(self, entry: KeyValue, *, is_initial: bool) -> None:
-        """Apply a permit's changed store entry. ``is_initial`` is true for entries that were read at startup."""
+        """Update a permit's state from its entry in the store. ``is_initial`` means the entry was read at startup."""
         key = entry.key
         if key not in self._revisions or entry.mod_revision <= self._revisions[key]:
             return
@@ -111,9 +113,10 @@ class RateLimiter:
 
 
 def cooldowns_s(limit: StartRate) -> list[float]:
-    """Return one cooldown per permit. Together, the permits allow the rate of ``limit``.
+    """Split a rate limit into permits, and return the cooldown of each permit in seconds.
 
-    Each cooldown is at least a second, so the time needed to write a permit to the store barely lowers the rate.
+    For example, 120 starts per minute become two permits with a cooldown of one second each. No cooldown is shorter
+    than a second. Each use of a permit also waits for the store, and that delay would distort a short cooldown.
     """
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)
