@@ -5,7 +5,8 @@ Two processes on one machine exchange 64-byte payloads. zmesh over a Unix socket
 calls, and with ``add_reader`` on the same event loop as zmesh.
 
 ``request-reply/1`` sends one request at a time. ``request-reply/1000`` has 1,000 tasks that each await their own
-request. The pyzmq variant ``futures`` does the same work. The variants ``window`` and ``blocking`` only count replies.
+request. It is compared with three pyzmq variants. ``futures`` matches each reply to its request, as zmesh does.
+``window`` and ``blocking`` do less work: they only count the replies.
 
 ``docs/guides/performance.md`` explains the output, and how to measure between two machines.
 """
@@ -88,7 +89,7 @@ def rate_of(report: Values) -> Measured:
 
 
 def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """Yield the contenders for single requests: zmesh, blocking pyzmq, and pyzmq on each event loop."""
+    """Yield the zmesh and pyzmq variants to benchmark with one request at a time."""
     count = max(100, int(20_000 * scale))
     job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000), duration_s=DURATION_S * scale)
     for loop, transport in product(loops, TRANSPORTS):
@@ -107,7 +108,7 @@ def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
 
 
 def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """Yield the contenders for concurrent requests: zmesh and pyzmq on each event loop, and blocking pyzmq."""
+    """Yield the zmesh and pyzmq variants to benchmark with concurrent requests."""
     count = max(IN_FLIGHT, int(600_000 * scale))
     job = partial(
         Job, count=count, size=PAYLOAD_BYTES, warmup=5_000, in_flight=IN_FLIGHT, duration_s=DURATION_S * scale

@@ -3,9 +3,8 @@
 A signal handler raises an exception in that code. This works wherever Ctrl-C does: in Python loops, in system calls and
 in regular expressions. It does not work in C code that ignores signals, nor while another thread holds the GIL.
 
-A timeout that the user has set is strict. The default timeout is extended while the running call or job can still
-succeed. The control thread extends the timeout by a few seconds at a time. Code that holds the GIL stalls that thread,
-and so gets no further extension.
+If the user has set ``hang_timeout_s``, the timeout is enforced strictly. With the default setting, code may block for
+longer while its call or job has time left. Code that never releases the GIL does not get this extra time.
 """
 
 from __future__ import annotations
@@ -38,9 +37,10 @@ _log = logging.getLogger("zmesh.node")
 # This signal interrupts blocking code. SIGALRM and SIGUSR1 are avoided, because applications often use them.
 HANG_SIGNAL: Final = signal.SIGVTALRM
 MAX_TIMER_S: Final = 1e8  # macOS refuses a longer timer.
-# If another worker serves the same function, a job may block the event loop for at most this long.
+# A job may block the event loop for at most this long, if another worker is available to run the function's jobs.
 MAX_BLOCK_S: Final = 60.0
-# The hang timeout is extended by this much at a time. Code that holds the GIL for longer misses the next extension.
+# After the hang timeout, the watchdog can grant blocking code extra time, in steps of this length. The watchdog needs
+# the GIL to grant each step, so code that holds the GIL for longer than this is interrupted.
 MAX_GIL_S: Final = 8.0
 DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
@@ -50,17 +50,18 @@ class WorkerHung(Exception):
 
 
 class HangWatchdog:
-    """Interrupts code that blocks the event loop, using a signal. Nodes without a supervisor process use this class.
+    """Uses a signal to interrupt code that blocks the event loop.
 
-    Normally the control thread sends the signal. But that thread cannot run while the blocking code holds the GIL, so a
-    kernel timer that counts CPU time also sends the signal. A suspended process does not count as blocked.
+    Normally the control thread sends the signal. That thread cannot run while the blocking code holds the GIL, so a
+    kernel timer sends the signal as a fallback. The timer counts CPU time, so suspending the process does not trigger
+    it.
     """
 
-    # If a call or job has no deadline, its code may block the event loop for at most this long.
+    # This limits how long a call or job without a deadline may block the event loop. A subclass sets a finite limit.
     _fallback_limit_s = inf
 
     def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
-        """With ``is_strict``, blocking code is always interrupted at the timeout."""
+        """If ``is_strict`` is false, code may block beyond ``hang_timeout_s`` while its call or job has time left."""
         runtime = node_of(network).plane.runtime
         runtime.max_block_s = 0.0 if is_strict else MAX_BLOCK_S + REPLACEMENT_S
         self._is_strict = is_strict
@@ -74,8 +75,8 @@ class HangWatchdog:
     def _begin_interval(self) -> None:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
-        # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. The control thread cannot make
-        # this check later, because a pydevd breakpoint stops all threads.
+        # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. This must be decided in advance,
+        # because a pydevd breakpoint also pauses the watchdog's thread.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False
@@ -102,9 +103,9 @@ class HangWatchdog:
         return self._timers.next_idle_check(now)
 
     def _on_blocked(self, blocked_s: float, frame: FrameType | None) -> None:
-        """Log the blocking code's stack, and interrupt the code when its time is up. This runs on the control thread.
+        """Log the stack of code that blocks the event loop, and interrupt the code when its time is up.
 
-        The hang is not reported as an incident, because delivering an incident needs the blocked event loop.
+        This method runs on the control thread. It cannot report an incident, because that requires the event loop.
         """
         is_near_limit = time.monotonic() - self._ticked_at >= self._limit_s / 2
         if is_near_limit and not self._is_strict and self._spared_until != inf:
@@ -117,9 +118,10 @@ class HangWatchdog:
         self._enforce(blocked_s)
 
     def _spare(self, innermost: FrameType | None) -> float:
-        """Return the time until which the blocking code may continue without being interrupted.
+        """Return the monotonic time until which the blocking code must not be interrupted.
 
-        The result is 0 if its call or job has run out of time, and infinity if the code is paused in a debugger.
+        ``innermost`` is the code's current stack frame. Returns 0 if the running call or job is out of time. Returns
+        infinity if the code is paused in a debugger.
         """
         now = time.monotonic()
         deadline = self._ticked_at + self._fallback_limit_s
@@ -153,7 +155,7 @@ class HangWatchdog:
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
         job = RUNNING_JOB.get()
-        # Abort the job too. Otherwise, the job could catch ``WorkerHung`` and go on to hang other workers.
+        # Abort the job as well as raising, because the job's code could catch ``WorkerHung`` and block again.
         if job is not None:
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])

@@ -9,14 +9,14 @@
     │   ├── InvitationError         a join string is malformed, expired, used, or of another mesh
     │   ├── NotJoined               the network is not joined (yet, or any more)
     │   ├── UnknownAgent            no agent of the mesh has that id or capability
-    │   │   └── UnknownFunction     no agent serves that function; has the nearest known names
-    │   ├── InvalidArguments        the arguments do not fit the function, which has not run; has the path of the value
+    │   │   └── UnknownFunction     no agent serves that function
+    │   ├── InvalidArguments        the arguments do not match the function's signature
     │   ├── UnknownJob              the function has no job with that id
     │   ├── WrongJobState           the job's current state does not allow the operation
     │   ├── AgentExists             this node has an agent with that id already
     │   ├── MessageTooLarge         the payload exceeds ``max_message_bytes``
     │   └── JournalError            durable messages cannot be stored: the disk is full, fails, or is in use
-    ├── PeerError                   the other side made an error, or is gone
+    ├── PeerError                   the other side failed, or is unreachable
     │   ├── PeerLost                the node was lost before it acknowledged or answered
     │   ├── RequestTimeout          no answer came before the deadline
     │   ├── MinorityPartition       too few nodes can be reached for the consistency level
@@ -25,12 +25,12 @@
     │   ├── MailboxFull             the agent's mailbox was full, and the message was dropped
     │   ├── BacklogFull             the function's queue or the store is full, and the job was not stored
     │   ├── JobCancelled            somebody has cancelled the job
-    │   ├── HandlerFailed           the remote handler raised; has the error's name and text
-    │   ├── MessageFailed           a message was not handled and never will be; has the cause
+    │   ├── HandlerFailed           the remote handler raised an exception
+    │   ├── MessageFailed           a message was not handled and never will be
     │   ├── Refused                 authentication or authorisation failed
-    │   │   ├── CertificateRefused      (zmesh.security) has a code for the reason
-    │   │   └── MessageRefused          the policy of the mesh does not allow the message; a MessageFailed too
-    │   └── ProtocolViolation       bytes that the wire specification forbids
+    │   │   ├── CertificateRefused      (zmesh.security) a certificate was rejected
+    │   │   └── MessageRefused          the mesh's policy forbids the message (also a MessageFailed)
+    │   └── ProtocolViolation       a peer sent bytes that the wire specification forbids
     └── InternalError               zmesh is at fault: please report it
 
 The three branches say who is at fault. Catch ``NetworkError`` for all of them.
@@ -122,15 +122,14 @@ class InvalidArguments(UsageError):
     def __init__(self, *args: object, is_of_call: bool = False) -> None:
         super().__init__(*args)
         self.is_of_call = is_of_call
-        """Internal. Whether the error came from a nested call, which a handler made to another function.
+        """Internal. Whether a handler got this error by calling another function with invalid arguments.
 
-        If such an error is not caught, it counts as a failure of the handler. The handler's own request is not at
-        fault.
+        That is a bug in the handler. If uncaught, the error is reported as a handler failure, not as a bad request.
         """
 
     @property
     def path(self) -> str:
-        """Where the wrong value is, such as ``order.items[2].count``; "" if the arguments are wrong as a whole."""
+        """The path of the invalid value, such as ``order.items[2].count``, or "" if no single value is at fault."""
         head, found, rest = str(self).partition(": argument `")
         return rest.partition("`: ")[0] if found and ": " not in head else ""
 
@@ -198,7 +197,7 @@ class MinorityPartition(PeerError):
 
 
 class LockLost(PeerError):
-    """A write was rejected because the lock in its ``fence`` is no longer held. Nothing was written."""
+    """A write was rejected because the lock passed as ``fence`` is no longer held. Nothing was written."""
 
 
 class ConcurrentWrites(PeerError):
@@ -248,9 +247,12 @@ class HandlerFailed(PeerError):
         self.agent_id = agent_id
         """The id of the agent whose handler failed."""
         self.is_expected = is_expected
-        """Whether the function declares the exception in its ``raises`` option. If so, no worker failure is counted."""
+        """Whether the exception's type is listed in the function's ``raises`` option.
+
+        An expected exception does not count as a failure of the worker.
+        """
         self.details = b""
-        """If ``is_expected`` is true, the exception's serialized type and attributes (docs/spec/14-functions.md)."""
+        """The exception's serialized type and attributes (docs/spec/14-functions.md). Empty unless ``is_expected``."""
 
     def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
         return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)

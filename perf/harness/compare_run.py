@@ -1,4 +1,4 @@
-"""The driver of ``perf/compare.py``: downloads the other libraries, measures them, and writes the results."""
+"""Implements ``perf/compare.py``: downloads the competing libraries, benchmarks them, and writes the results."""
 
 from __future__ import annotations
 
@@ -225,8 +225,8 @@ PYZMQ = {
 }
 COUNTED = ("echo_add_reader", "request_window")
 MIN_COUNT = 20
-# The libraries in ``SHARE_MEMORY`` send large messages much faster over a Unix socket, where they use shared memory. On
-# their other transports, the number of large messages is divided by ``SLOWER``, so that all runs take similar time.
+# zmesh and Zenoh pass large messages through shared memory when they use a Unix socket. Their other transports are much
+# slower. To keep those runs short, the message count is divided by ``SLOWER``.
 SHARE_MEMORY, LARGE_BYTES, SLOWER = (OURS, "zenoh"), 65_536, 4
 
 

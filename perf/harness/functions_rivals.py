@@ -26,11 +26,10 @@ from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, librar
 from harness.runner import Channel, Job, Role, run_on_loop
 from harness.servers import SERVERS, free_port
 
-# ``job.pattern`` has one of these values, and selects whether the served function is an ``async def`` or a plain
-# ``def``.
+# These values of ``job.pattern`` select whether the server runs an ``async def`` or a plain ``def``.
 ASYNC, PLAIN = "async-def", "plain-def"
 IN_FLIGHT = (1, 100)
-# gRPC gets as many threads for a plain function as zmesh has. FastAPI keeps its default of 40.
+# The gRPC server's thread pool has this size, to match zmesh's default. FastAPI uses its own default of 40 threads.
 THREADS = 32
 TEXT, MAX_CHARS = "the sea is wide, and deep, and full of fish", 16
 POLL_S = 0.01
@@ -139,8 +138,9 @@ async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
 
 # -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
 
-# NATS carries only bytes, so this benchmark encodes values as zmesh does, with msgspec's MessagePack. A NATS service
-# handles one call at a time, and cannot run functions in threads.
+# NATS carries only bytes, so this benchmark encodes values as zmesh does, with msgspec's MessagePack.
+#
+# When comparing results, note that a NATS service handles one call at a time and has no thread pool.
 
 
 class Arguments(msgspec.Struct):

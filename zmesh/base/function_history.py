@@ -20,7 +20,8 @@ MINUTE_MS: Final = 60_000
 KEPT_MINUTES: Final = 60
 # At most this many time series are kept. A function has one series for its calls, and one for its jobs.
 MAX_SERIES: Final = 1000
-QUEUE_SAMPLE_S: Final = 1.0  # A busy function's mailbox is sampled at this interval.
+# While a function is busy, the length of its queue is sampled at this interval.
+QUEUE_SAMPLE_S: Final = 1.0
 # The histogram's buckets cover 10 us to two days. A bucket's midpoint is within 10 % of every duration in it.
 BUCKET_RATIO: Final = 2**0.25
 BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(137))
@@ -33,7 +34,7 @@ _Bucket = Annotated[int, Meta(ge=0, le=len(BUCKET_BOUNDS_S))]
 
 @exported_from("zmesh")
 class FunctionHistory(Struct, frozen=True, kw_only=True):
-    """The calls or the job attempts of one function in the last hour, on all nodes.
+    """Statistics for one function over the last hour, from all nodes. They cover either calls or job attempts.
 
     Each list of numbers has 60 entries, one per minute. The last is the current minute, which is incomplete.
     """
@@ -67,7 +68,7 @@ class MinuteRecord(Struct, array_like=True):
 
     function: Annotated[str, Meta(max_length=500)]
     kind: WorkKind
-    # This counts the minutes since the epoch, on the node's clock.
+    # The timestamp is in minutes since the Unix epoch, according to the node's own clock.
     minute: _Count
     durations: dict[_Bucket, _Count]
     errors: _Count = 0
@@ -81,11 +82,10 @@ class MinuteRecord(Struct, array_like=True):
 
 
 class SeriesRecorder:
-    """Records the calls or the job attempts of one function on one node.
+    """Records statistics about one function's calls or job attempts on one node.
 
-    ``record`` runs for every call, so it only increments a histogram bucket. Slower work, such as starting a new
-    minute, is left to ``_refresh``. That method runs once per second under load, and on the first change after
-    ``mark_read``.
+    ``record`` is on the hot path, so it usually just increments a histogram bucket. About once per second, it calls
+    ``_refresh`` for the slower work, such as sampling the queue's length.
     """
 
     def __init__(self, key: SeriesKey, owner: HistoryRecorder) -> None:
@@ -93,7 +93,7 @@ class SeriesRecorder:
         self._owner = owner
         self.clock = owner.clock
         self.records: deque[MinuteRecord] = deque(maxlen=KEPT_MINUTES)
-        # This is the histogram of the newest record.
+        # This is a shortcut to ``self.records[-1].durations``.
         self._durations: dict[int, int] = {}
         self._refresh_at = -inf
         self._queued = 0
@@ -141,7 +141,7 @@ class SeriesRecorder:
         self._refresh_at = -inf
 
     def sample_queue(self) -> None:
-        """Sample a nonempty queue of calls, so that waiting calls are reported even if no call finishes."""
+        """Record how many calls are waiting, if any. This keeps the statistics current even when no call finishes."""
         if self._key[1] == "calls" and self._queue_length():
             self._refresh()
 
@@ -166,13 +166,16 @@ class HistoryRecorder:
     def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
         self.clock = clock
         self.wall_ms = wall_ms
-        # These callbacks run in the middle of a change, so they must defer reading the records.
+        # These callbacks are called when a record is about to change. They must not read the records synchronously.
         self.on_change: list[Callable[[], None]] = []
         self._revisions = count(1)
         self._series: dict[SeriesKey, SeriesRecorder] = {}
 
     def series(self, function: str, kind: WorkKind) -> SeriesRecorder:
-        """Return the recorder for a function's calls or jobs. Only the first ``MAX_SERIES`` recorders are reported."""
+        """Return the recorder for a function's calls or jobs, creating it if necessary.
+
+        Once ``MAX_SERIES`` recorders exist, the data of any further recorder is discarded.
+        """
         key = function, kind
         series = self._series.get(key)
         if series is None:
@@ -214,7 +217,8 @@ class _MinuteTotal:
         self.durations: Counter[int] = Counter()
         self.errors = 0
         self.queue_peak = 0
-        # This is the job queue's last reported length. It also applies to later minutes that have no report.
+        # This is the last length of the job queue that was reported in this minute. Later minutes without data reuse
+        # it.
         self.queue_last = 0
 
 

@@ -1,4 +1,4 @@
-"""``FunctionServer``: the handler of a function's agent, which runs the function for each call."""
+"""``FunctionServer`` receives the calls of a served function, runs the function, and returns the replies."""
 
 from __future__ import annotations
 
@@ -54,11 +54,13 @@ MakeContext = Callable[[Invocation], object]
 
 
 class FunctionServer:
-    """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served.
+    """Handles the incoming calls of one function.
 
-    For each request it decodes and validates the arguments, takes a concurrency slot if the function has a limit, runs
-    the function, and encodes the result in the encoding of the call. An ``async def`` runs on the event loop and a
-    plain ``def`` in a thread; a generator becomes a stream. Jobs use the same slots and threads, through ``run_job``.
+    For each call, the server validates the arguments, runs the function, and encodes the result. An ``async def`` runs
+    on the event loop, and a plain ``def`` runs in a thread. A generator's items are sent as a stream. Calls and jobs
+    share the function's concurrency limit and threads.
+
+    The constructor raises ``UsageError`` if the function cannot be served.
     """
 
     def __init__(
@@ -127,7 +129,7 @@ class FunctionServer:
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
     async def _handle(self, message: ReceivedMessage) -> Any:
-        """Handle a call, and return the encoded result, or an async generator of a stream's items."""
+        """Handle a call, and return the encoded result. For a streaming call, return an async generator instead."""
         payload = message.payload
         signature = self.signature
         if message.message_type is BROADCAST and message.group is None:
@@ -198,7 +200,11 @@ class FunctionServer:
         return reply
 
     def fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
-        """Record a failed call in the statistics. If the caller should get a different exception, raise that one."""
+        """Record a failed call in the statistics.
+
+        Some errors must be wrapped before they are sent, such as ``SystemExit`` and the types in ``raises``. For those
+        errors, this method raises the wrapper.
+        """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
         elif isinstance(error, self.raises):
@@ -211,10 +217,11 @@ class FunctionServer:
             raise_as_failure(error)
 
     def _answer_about_function(self, payload: bytes) -> bytes:
-        """Answer a request that is about the function, without running the function.
+        """Answer an introspection request, without running the function. ``payload`` has one of three forms:
 
-        ``DESCRIBE`` alone asks for the function's description. ``DESCRIBE`` followed by a job's arguments asks to
-        validate the arguments, and ``AS_JSON`` asks to convert them to JSON.
+        - ``DESCRIBE``: return the function's description.
+        - ``DESCRIBE + arguments``: validate the arguments.
+        - ``AS_JSON + arguments``: return the arguments as JSON.
         """
         if payload == DESCRIBE:
             return self._description
@@ -230,12 +237,12 @@ class FunctionServer:
             raise InvalidArguments(f"{self.name}: the arguments cannot be serialized as JSON: {error}") from None
 
     def _forgo(self, message: ReceivedMessage) -> None:
-        """Free the slot that may have been reserved for a call that does not run."""
+        """Release any concurrency slot reserved for ``message``. Call this when the function will not be run."""
         if self.slots is not None:
             self.slots.forgo(message)
 
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
-        """Wrap and raise ``error`` if the function declares its type in ``raises``. One-way calls are left alone."""
+        """Raise ``error`` as an ``ExpectedError`` if its type is listed in ``raises`` and the caller awaits a reply."""
         is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
@@ -251,7 +258,7 @@ class FunctionServer:
         return CallInfo(kind="call", function=self.name, caller=message.sender_node or "")
 
     async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
-        """Call the function in the task of a job, which already holds a concurrency slot."""
+        """Run the function as a job. The caller must already hold a concurrency slot."""
         SERVING.set(self if self._access.policy is not None else None)
         if self.signature.takes_context:
             call = partial(self._function, self.new_context(execution), **arguments)
@@ -458,7 +465,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
 
 
 class _CallSlot:
-    """The concurrency slot of one call. It is free when the call's task and its thread have both released it."""
+    """The concurrency slot of one call. Both the call's task and its thread must release the slot to free it."""
 
     __slots__ = ("_holders", "_slots")
 

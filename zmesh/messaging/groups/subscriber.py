@@ -103,10 +103,11 @@ class Subscriptions:
         unicast: UnicastChannel,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
-        """``tree_position(node_id, incarnation)`` returns the next broadcast number to expect from a peer, or None.
+        """Create an empty set of subscriptions.
 
-        A large mesh forwards broadcasts along spanning trees instead of using PUB/SUB. When the mesh switches back to
-        PUB/SUB, each new subscription starts at that number.
+        In a large mesh, broadcasts arrive along a spanning tree instead of through subscriptions.
+        ``tree_position(node_id, incarnation)`` returns the number of the next broadcast expected from a peer along the
+        tree, or None. If the mesh shrinks, the new subscription to that peer starts at this number.
         """
         self._runtime = runtime
         self._links = links
@@ -205,9 +206,10 @@ class Subscriptions:
         return [each for peer in self.peers.values() for each in self._announce_observers(peer) if not peer.is_away]
 
     def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
-        """Return the tables of local agents that receive a peer's messages through ordinary subscriptions.
+        """Return the tables of local agents to which this class delivers a peer's messages.
 
-        Observers use ordinary subscriptions only if the peer is too old to support the observer protocol.
+        Group members are always included. Observers, such as ``zmesh listen``, normally get messages through a separate
+        protocol. They are included only if the peer is too old to support that protocol.
         """
         peer = self.peers.get(node_id)
         return (self._members,) if peer is None or peer.supports_observers else (self._members, self._observers.members)
@@ -247,7 +249,7 @@ class Subscriptions:
     def reconnected(self, node_id: str) -> None:
         """Renew the wildcard and ``newest=True`` subscriptions after a reconnect, in case the peer has lost them.
 
-        The peer treats a POSITION message as a request to subscribe.
+        Sending an acknowledgement (POSITION) is enough, because the peer also treats it as a request to subscribe.
         """
         peer = self.peers.get(node_id)
         if peer is None:
@@ -265,7 +267,7 @@ class Subscriptions:
         self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
-        """Apply a new access policy, and retry the subscriptions that peers may have ended as forbidden."""
+        """Mark the subscriptions that the new access policy forbids, and resubscribe to those that it allows again."""
         may = self._runtime.access.may_here
         for peer in self.peers.values():
             for feed in peer.feeds.values():
@@ -299,14 +301,16 @@ class Subscriptions:
     # -- groups --------------------------------------------------------------------------------------------------------
 
     def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
-        """Request ``last`` retained messages for a joining agent, through this node's existing subscriptions."""
+        """Fetch retained messages for an agent that is joining ``topic``, up to ``last`` per publisher and group.
+
+        This covers only the groups that this node already subscribes to. ``_subscribe`` handles new groups.
+        """
         pattern = group_of(topic) if topic[0] == PATTERN else None
         if not last:
             return
         for peer in self.peers.values():
             if is_observer and peer.supports_observers:
                 continue
-            # A matching subscription exists if some local agent already receives the group.
             for feed in peer.feeds.values():
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
@@ -323,9 +327,9 @@ class Subscriptions:
         self.replays.drop([r for r in self.replays.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
 
     def unsubscribe_unused(self, topic: bytes) -> list[str]:
-        """End the subscriptions that became unused when the last local agent left ``topic``.
+        """Unsubscribe from ``topic`` if no local agent needs it. Returns the node ids of the live peers.
 
-        Returns the node ids of the live peers.
+        If ``topic`` is a wildcard pattern, also unsubscribe from the groups that are no longer needed.
         """
         for peer in self.peers.values():
             peer_topic = peer.topic_for(topic)
@@ -456,8 +460,8 @@ class Subscriptions:
             if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
                 self._conflating_subscribers.ask_retained(node_id, control.topic)
             peer.confirmed(feed)
-            # If messages were published while the policy forbade the group, keep ``was_forbidden`` set, so that their
-            # loss is later attributed to the policy. Otherwise clear it.
+            # Clear ``was_forbidden`` if this node has missed no messages. Otherwise, ``_apply`` still needs the flag,
+            # to report that the access policy caused the loss.
             feed.was_forbidden &= control.position > (feed.subscriber.expected or 0)
             self.replays.begin(feed)
             if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
@@ -506,7 +510,8 @@ class Subscriptions:
     ) -> None:
         """Carry out the effects that a subscription's state machine has returned, such as delivering a frame.
 
-        ``expected`` is the number of the first message that the effects cover. It is used to identify lost messages.
+        ``expected`` is the feed's next message number before these effects. A ``Lost`` effect has only a count, so
+        ``expected`` is needed to work out which messages were lost.
         """
         for effect in effects:
             if isinstance(effect, Deliver):
@@ -606,7 +611,7 @@ class Subscriptions:
 # An unconfirmed subscription is retried with this backoff.
 ASK_AGAIN: Final = Backoff(0.2, 2.0)
 # A node waits up to this long for a peer to confirm the group subscriptions, and then subscribes to broadcasts anyway.
-# A peer that has too many topics never sends the confirmations.
+# The timeout is needed because a peer with too many topics never confirms.
 GROUPS_FIRST_S: Final = 1.0
 
 
@@ -645,8 +650,8 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
-        # A subscription is evicted if two consecutive checks find it idle at the same message number. ``idle`` holds
-        # those numbers from the last check, by topic. ``idle_until`` is the earliest time for the next check.
+        # ``Subscriptions._forget_idle`` scans for idle topics, and saves each one's next message number in ``idle``.
+        # The following scan evicts the topics whose number is unchanged. No scan runs before ``idle_until``.
         self.idle: dict[bytes, int | None] = {}
         self.idle_until = 0.0
         # A subscription request for each of these topics has been sent to the peer's current address.
@@ -661,7 +666,7 @@ class PeerSubscription:
         self.move(address)
 
     def move(self, address: PeerAddress | None) -> None:
-        """Connect to a peer's current address. Subscriptions keep their positions, and missed messages are resent."""
+        """Reconnect if the peer's address has changed. Each subscription resumes after the last message it received."""
         self.is_away = False
         self._runtime.timers.wake()
         if address is None or address == self.address:
@@ -759,23 +764,23 @@ class PeerSubscription:
         return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
-        """Return whether the policy forbids subscribing to ``topic``. Retries would only fill the peer's audit log."""
+        """Return whether the access policy forbids subscribing to ``topic``.
+
+        A forbidden subscription is not retried, because the refusals would fill the peer's audit log.
+        """
         group = group_of(topic)
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
     def ask_again(self) -> None:
-        """Send all subscription requests again, and retry until the peer confirms them.
-
-        Each confirmation carries the peer's current message number, so this node also detects missed messages.
-        """
+        """Send all subscription requests again, and retry until the peer confirms them."""
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
         """Delay the subscription to broadcasts until the caller sets the returned event.
 
-        The peer starts publishing when it sees that subscription. So the caller must first tell the peer which groups
-        local agents observe.
+        That subscription tells the peer to start publishing. The delay lets the caller register this node's observers
+        with the peer first, so that the observers miss no messages.
         """
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
@@ -855,7 +860,8 @@ class TopicFeed:
         self.is_confirmed = False  # the publisher has answered the subscription
         # ``join`` waits for this event, which is set when the publisher confirms the subscription or goes away.
         self.answered = asyncio.Event()
-        # This is set when the access policy forbids the group. It stays set until the missed messages are handled.
+        # This becomes true when the access policy forbids this subscription. If messages later turn out to be missing,
+        # the policy is reported as the cause.
         self.was_forbidden = False
         self._report_later = report_later
         self._clock = clock
@@ -876,7 +882,7 @@ class TopicFeed:
         self.is_subscribed = False
 
     def hold(self, size: int, agents: int) -> None:
-        """Record that ``size`` more bytes are delivered but unhandled. ``agents`` is the number of local receivers."""
+        """Record that ``size`` more bytes are waiting to be handled. ``agents`` is the number of recipients."""
         self.subscriber.handlers = agents or 1
         self.subscriber.held_bytes += size
         if self._full_since == inf and self.subscriber.is_full:
@@ -897,7 +903,7 @@ class TopicFeed:
 
 
 class RetainedReplays:
-    """Tracks the replays in progress. A replay fetches retained messages for a local agent that joined late."""
+    """Tracks the replays in progress. A replay fetches a group's retained messages when a local agent joins."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
@@ -906,9 +912,10 @@ class RetainedReplays:
         self._open: dict[RetainedReplay, None] = {}
 
     def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
-        """Request the last retained messages of one publisher for an agent. Does nothing if ``last`` is 0.
+        """Start fetching up to ``last`` of a publisher's newest retained messages for an agent.
 
-        If ``missed`` is given, the agent gets only the retained messages whose numbers are in that range.
+        ``is_new`` means that the agent was not receiving the group before. If ``missed`` is given, the agent gets only
+        the messages whose numbers are in that range.
         """
         before = feed.replays.get(agent_id)
         if not last or feed.topic[0] != GROUP or (before is not None and not before.done.is_set()):
@@ -928,7 +935,7 @@ class RetainedReplays:
             self._advance(replay, self._runtime.clock())
 
     def receive(self, feed: TopicFeed, data: memoryview) -> None:
-        """Process a page of retained messages from a publisher. Raises ``ProtocolViolation``."""
+        """Process a page of retained messages from a publisher. Raises ``ProtocolViolation`` if it is malformed."""
         page = decode_retained(data)
         if page.incarnation != feed.incarnation:
             self._runtime.statistics.dropped_stale += 1
@@ -974,8 +981,8 @@ class RetainedReplays:
 class RetainedReplay:
     """Fetches a group's retained messages from one publisher for one agent, and holds back new messages meanwhile.
 
-    ``is_new`` is true if the agent was not receiving the group before. In that case, every message published before the
-    publisher answered the request is marked as retained, even if it arrives through the live subscription.
+    ``is_new`` means that the agent was not receiving the group before. For such an agent, the group's history extends
+    up to the publisher's first reply. All messages in that history are marked as retained, however they arrive.
     """
 
     def __init__(
@@ -997,20 +1004,20 @@ class RetainedReplay:
         self.feed = feed
         self.node_id = feed.node_id
         self.agent_id = agent_id
-        # This event is set when the agent has received the retained messages, or the transfer was abandoned.
+        # This event is set when the replay has finished, failed or been cancelled.
         self.done = asyncio.Event()
         self._runtime = runtime
         self._links = links
         self._mailboxes = mailboxes
         self._origin = Origin(feed.node_id, feed.origin.id_prefix, feed.origin.group, is_retained=True)
         self._is_new = is_new
-        # The live messages that are held back are keyed by the first message number of each batch.
+        # Batches of live messages wait here until the replay ends. Each key is the number of a batch's first message.
         self._deferred: dict[int, Batch] = {}
 
     def take_live(self, batch: Batch, first: int) -> int:
-        """Hold back new messages, numbered from ``first``, until the agent has received the retained ones.
+        """Deliver a batch of live messages, or hold it back if retained messages are still being fetched.
 
-        Returns how many messages of ``batch`` the agent has not handled yet.
+        ``first`` is the number of the batch's first message. Returns how many of the messages are still unhandled.
         """
         if self.done.is_set():
             self._end_at(first)
@@ -1019,7 +1026,7 @@ class RetainedReplay:
         return batch.left
 
     def begin(self) -> None:
-        """Ask for retained messages, if the number of the first live message is known."""
+        """Start the replay. Does nothing until the publisher has said at which number the live messages begin."""
         expected = self.feed.subscriber.expected
         if self.machine.live_from is None and expected is not None:
             self.machine.begin(self._runtime.clock(), next(iter(self._deferred), expected))
@@ -1060,7 +1067,8 @@ class RetainedReplay:
     def deliver_deferred(self) -> None:
         """Deliver the live messages that were held back during the replay.
 
-        Call this from an event loop callback. Delivery may start handler tasks, which is not possible inside a task.
+        Call this from an event loop callback, never from a task. Delivery runs handlers immediately in a separate task,
+        and asyncio cannot enter one task while another is running.
         """
         if self.feed.replays.get(self.agent_id) is not self:
             # The replay was dropped after this callback was scheduled.
@@ -1075,14 +1083,14 @@ class RetainedReplay:
 
     @property
     def retained_until(self) -> int:
-        """Live messages below this number are marked as retained, because they were sent before the agent joined."""
+        """Return the message number at which the group's history ends for this agent.
+
+        Messages with lower numbers are marked as retained, even if they arrive through the live subscription.
+        """
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Unregister this replay if no more live messages need to be marked as retained.
-
-        ``number`` is the number of the next live message.
-        """
+        """Remove this replay from the feed once ``number``, the next message number, reaches ``retained_until``."""
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 
@@ -1093,7 +1101,10 @@ class RetainedReplay:
         return 0 if mailbox is None else mailbox.deliver(batch)
 
     def drop(self, *, is_closed: bool) -> None:
-        """Cancel this replay, and discard the messages held back. If the agent was closed, report them as lost."""
+        """Cancel this replay, and discard the live messages that it has held back.
+
+        ``is_closed`` means that the agent was closed. The discarded messages are then reported as lost.
+        """
         self.feed.replays.pop(self.agent_id, None)
         self.done.set()
         for batch in self._deferred.values():

@@ -14,7 +14,7 @@ class ReadyQueue:
     def __init__(self) -> None:
         # This event is set whenever a job is added.
         self.wakeup = asyncio.Event()
-        # These jobs reached the front of the queue, but no worker with a free slot could run them.
+        # These jobs were taken off the queue, and are waiting until a worker that can run them has a free slot.
         self.skipped: dict[str, None] = {}
         self._levels: dict[int, OrderedDict[str, None]] = {each: OrderedDict() for each in reversed(MessagePriority)}
 

@@ -78,7 +78,10 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 
 
 def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
-    """Whether the Raft store is unavailable and the job should retry. Returns False for a timeout that the user set."""
+    """Return whether ``error`` is an outage of the Raft store that a job should wait out.
+
+    A job does not wait if the user gave the failed call an explicit timeout.
+    """
     return isinstance(error, MinorityPartition) and not error.has_user_timeout
 
 
@@ -109,8 +112,8 @@ class Outage:
         self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
         left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
         pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
-        # Subtract the pause explicitly instead of relying on the clock. A replay skips the sleep, so no time would seem
-        # to pass, and the replay would make more tries than the recorded run.
+        # Deduct the pause from the remaining time. The clock alone is not enough, because sleeps return immediately
+        # when a job is replayed. The replay must time out after as many tries as the original run.
         self._left_s = left_s - pause_s
         await asyncio.sleep(pause_s)
         if self._left_s <= 0:
@@ -123,7 +126,7 @@ class Outage:
 
 
 class StepOperation(Work):
-    """Runs a step, and retries it according to its retry policy. The step's body gets its own ``Scope``."""
+    """Runs one step of a job, and retries the step according to its retry policy."""
 
     kind = OperationKind.STEP
 
@@ -145,8 +148,8 @@ class StepOperation(Work):
         attempt = scope.attempt
         step = self._step
         if self.arguments:
-            # Let concurrent steps start first. Each step hashes its arguments when it starts, to find its entry in the
-            # job's history. This step must not modify a shared argument before then.
+            # This step may modify an argument that it shares with concurrent steps. Yield first, so that those steps
+            # can hash the unmodified value. The hash identifies a step in the job's history.
             await asyncio.sleep(0)
         try:
             returned = await self._call_until_it_returns(scope)
@@ -211,7 +214,8 @@ class StepOperation(Work):
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
-        attempt.slot.release()  # ``inner`` holds the concurrency slot now.
+        # The step's own scope, ``inner``, holds the job's concurrency slot while the step runs.
+        attempt.slot.release()
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
                 returned = await self._invocation.perform(self._step, self._step.call)
@@ -231,10 +235,10 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """Create a sleep. A replay uses ``identity`` to find this sleep in the job's history.
+        """Set ``self.identity``, the key under which a replay looks up this sleep in the job's history.
 
-        A computed duration such as ``deadline - time.time()`` differs in each attempt, and would never match. So
-        ``identity`` includes the duration only if it has at most two decimals, which suggests a constant.
+        The key must be the same in every attempt. A duration with at most two decimals is probably a constant, so it is
+        part of the key. Other durations are left out, because they may be computed from the current time.
         """
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
@@ -291,8 +295,8 @@ class InputOperation(Work):
         deadline_ms = self._deadline_ms(scope)
         if question.id is not None or deadline_ms is not None:
             attempt.claim.require_format_5()
-        # Delete the answer after use, unless the user gave the question an id. In that case, the answer stays in the
-        # store, so that a second answer with that id is refused.
+        # If ``context.input`` was called with an id, keep the answer in the store, so that a duplicate answer is
+        # refused. Otherwise, delete the answer after use.
         if question.id is None:
             self.writes = (Delete(key),)
         async with attempt.slot.waiting():
@@ -339,7 +343,8 @@ class InputOperation(Work):
                 finally:
                     timer.cancel()
         except TimeoutError:
-            # Save the job's status first, so that further answers are refused. Then check for an answer one last time.
+            # ``_ask`` has removed the prompt from the job's status. Save that change, so that no more answers are
+            # accepted. Then check whether an answer arrived at the last moment.
             await attempt.journal.flush_shielded()
             answer = await self._read_answer(attempt, key, question_id)
             if answer is not None:
@@ -350,7 +355,7 @@ class InputOperation(Work):
     async def _ask(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
-            # An earlier attempt may already have asked this question.
+            # If the job was restarted while it waited for this input, its status already has this ``question_id``.
             if claim.record.question_id != question_id:
                 claim.update(question_id=question_id, complaint="", question_number=claim.record.question_number + 1)
             claim.update(question=encodable(self._question.text), schema=self._question.schema)
@@ -370,7 +375,8 @@ class InputOperation(Work):
     async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
         """Return the stored answer as an (encoded, decoded) pair, or None if the answer is missing or invalid.
 
-        If the job's status shows ``question_id``, also delete an invalid answer, and put the error into the status.
+        If the job is currently asking this question, an invalid answer is deleted. The job's status then shows the
+        validation error.
         """
         claim = attempt.claim
         strong = attempt.context.store.strong

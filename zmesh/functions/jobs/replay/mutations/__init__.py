@@ -1,4 +1,7 @@
-"""A replay does not run a recorded step again, so it must reapply the step's changes to mutable arguments.
+"""Tracks the changes that a job's steps make to their mutable arguments.
+
+For example, a step may append to a list that the job passed in. A replay skips the step, but must still update the
+list.
 
 - ``changes``: records and reapplies these changes.
 - ``edits``: the stored form of a change.
