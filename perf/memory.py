@@ -34,7 +34,10 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def config(home: str, node_id: str, address: str = "") -> zmesh.NetworkConfig:
-    """Return a node's settings. The ``wan`` preset waits longer before it declares a suspended receiver dead."""
+    """Return a node's settings.
+
+    The benchmark pauses the receiver with SIGSTOP. The ``wan`` preset makes the sender slower to declare it dead.
+    """
     return zmesh.NetworkConfig(
         home=Path(home),
         node_id=node_id,
@@ -56,7 +59,10 @@ def warmup(size: int) -> int:
 
 
 async def receive(home: str, slow_from: int) -> None:
-    """Run the receiver, and print its address. Answer each input line with the number of messages handled so far."""
+    """Run the receiver, and print its address. For each line on stdin, print the number of messages handled so far.
+
+    The handler becomes slow after ``slow_from`` messages. 0 means never.
+    """
     handled = 0
 
     async def handle(message: zmesh.AgentMessage) -> None:

@@ -163,7 +163,7 @@ def _in_tasks(one_call: Callable[[], Awaitable[object]]) -> Burst:
 def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.BlockingClient, job: Job) -> dict[str, Burst]:
     payload, pixels = zmesh.pack({"text": TEXT, "max_chars": MAX_CHARS}), np.ones((1024, 1024), np.uint8)
     by_id, by_name, query = network.remote(echo, to=TYPED), network.remote(echo), Query(TEXT, MAX_CHARS)
-    # Least-outstanding is also the default strategy for calls by name.
+    # Use the same load-balancing strategy that ``by_name`` gets by default.
     several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))
     plain, with_class = network.remote(echo_plainly), network.remote(echo_query)
     with_array, blocking = network.remote(size, to=ARRAY), mesh.remote(echo)
@@ -202,7 +202,7 @@ def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.Blockin
 
 @side
 async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Report the CPU time of each kind of call in the case that ``job.pattern`` names."""
+    """Report the CPU time per call, for each kind of call in ``COSTS[job.pattern]``."""
     agent = await network.register_agent()
     await network.registry.wait_for_agent(METER, timeout_s=START_S)
 

@@ -1,6 +1,6 @@
-"""Queue groups: each message that is published to a group goes to one member of each of the group's queues.
+"""Queue groups: subscribers that share a topic's messages, so that each message goes to only one of them.
 
-The registry lists the queues that each agent has joined. See docs/design/05-routing.md.
+The registry lists the queue groups that each agent has joined. See docs/design/05-routing.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from zmesh.registry.registry import Registry
 logger = logging.getLogger("zmesh.messages")
 
 
-# Publishers wait while this many messages to queue groups are unhandled.
+# A node tracks at most this many messages that queue groups have not handled yet. At the limit, publishers wait.
 MAX_UNHANDLED: Final = 4096
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
@@ -60,9 +60,11 @@ class Queues:
         self._status = status
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
-        # A receiver reports a message's outcome only on request. These record numbers still need such a request.
+        # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
+        # messages that this node has yet to ask about.
         self._unasked: dict[Outbox, list[int]] = {}
-        # This caches the last (group, route) of each destination for one loop iteration, to allow batching.
+        # Messages are batched only if they share a ``Route`` object. So each destination's latest (topic, route) is
+        # kept for reuse, for one iteration of the event loop.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
@@ -72,15 +74,14 @@ class Queues:
         runtime.on_close.append(self._close)
 
     def exist_for(self, group: str) -> bool:
-        """Whether a group has queues."""
         return bool(self._registry.queues_of(group))
 
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding
     ) -> Sequence[QueuedMessage]:
-        """Send a message to one agent in each of the group's queues. Waits while too many messages are unhandled.
+        """Send a message to one agent of each queue group that subscribes to the topic ``group``.
 
-        Returns a ``QueuedMessage`` for each queue.
+        Waits while too many earlier messages are unhandled. Returns a ``QueuedMessage`` for each queue group.
         """
         tracing = self._runtime.tracing
         encoded = key.encode()
@@ -104,7 +105,8 @@ class Queues:
                 error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
                 queued.append(message)
                 self._lose(message, error)
-            else:  # the queue's only member is the publisher
+            else:
+                # There is no receiver, because the publisher is the queue group's only member.
                 self._end(message)
         return queued
 
@@ -128,7 +130,7 @@ class Queues:
         self._unhandled -= 1
 
     async def _send(self, message: QueuedMessage) -> bool:
-        """Send a message to the next member. Returns False if there is none."""
+        """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
         while True:
             try:
                 destination = self._router.choose_member(message.queue, message.from_agent, message.tried)
@@ -139,8 +141,8 @@ class Queues:
             has_to_wait = not has_room(outbox, destination.agent_id)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
-            # Schedule a status request, which asks the receiver whether it has handled the message. Doing this before
-            # the append lets the request and the message travel in one frame.
+            # Schedule a status request, which asks the receiver to report when it has handled the message. The append
+            # below schedules a flush. Scheduling the request first lets that flush send both in one frame.
             self._ask_soon()
             route = self._route(message, destination, outbox)
             destination.outstanding += 1
@@ -166,17 +168,17 @@ class Queues:
             return True
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether it is too costly to buffer this message for a dead node, until that node returns.
+        """Whether this message should not be buffered for an unreachable node.
 
         Buffering could block publishers if the message is large, or if many messages are already unhandled.
         """
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
-        """Return a route for a message, reusing the previous one if possible so that the messages are batched.
+        """Return a route for a message. The previous route is reused if possible, so that the messages form a batch.
 
-        Messages to different groups are never batched. The policy refuses a batch as a whole, so one forbidden group
-        would make the messages to the others fail too.
+        Different topics never share a route. The access policy refuses a batch as a whole, so one forbidden topic would
+        make the other messages fail too.
         """
         from_agent = message.from_agent
         priority = message.priority
@@ -290,7 +292,7 @@ class Queues:
             message.notify_change()
 
     def _close(self) -> None:
-        """Stop tracking messages at shutdown. They do not count as failed, since members may still handle them."""
+        """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
         sent = self._sent
         self._sent = {}
         self._unasked = {}
@@ -341,7 +343,7 @@ class QueuedMessage(Struct, eq=False):
         return self.changed
 
     async def acknowledged(self) -> None:
-        """Wait until a member's node has the message."""
+        """Wait until the receiving node has acknowledged the message."""
         while not self.is_over:
             outbox = self.outbox
             number = self.number
@@ -357,7 +359,7 @@ class QueuedMessage(Struct, eq=False):
             raise self.error
 
     async def handled(self) -> None:
-        """Wait until a member has handled the message. Raises ``MessageFailed``, ``PeerLost``."""
+        """Wait until an agent has handled the message. Raises ``MessageFailed`` or ``PeerLost`` if delivery fails."""
         while not self.is_over:
             await self._next_change().wait()
         if self.error is not None:
@@ -367,7 +369,7 @@ class QueuedMessage(Struct, eq=False):
 
 
 class QueuedDelivery:
-    """Tracks the delivery of a message that was published to both ordinary subscribers and queue groups."""
+    """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers."""
 
     def __init__(self, topic: DeliveryProgress, queued: Sequence[QueuedMessage]) -> None:
         self.receipt_prefix = topic.receipt_prefix
@@ -396,7 +398,7 @@ class QueuedDelivery:
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
-        """Wait until one member of each queue group has handled the message. Ordinary subscribers are not awaited."""
+        """Wait until one member of each queue group has handled the message."""
         for message in self._queued:
             await message.handled()
 

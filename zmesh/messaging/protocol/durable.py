@@ -6,7 +6,7 @@ journals hold the messages. Their drivers, which do the I/O, are in ``zmesh.mess
 
 - A **sequence** is an ordered stream of messages with the same sending journal, receiving agent and priority.
 - A **span** is a range of consecutive messages in a sequence. It is stored in one journal row, and is sent, delivered
-  and deleted as a unit. Here, a span costs no more to process than a single message.
+  and deleted as a unit.
 - A span is **out** while it awaits an acknowledgement (at the sender), or while a handler has it (at the receiver).
 - A message has **ended** once it needs no further delivery: see ``RemovalCause`` and ``MakeDeadLetter``.
 """
@@ -43,7 +43,8 @@ class RemovalCause(enum.Enum):
     MOVED = "moved"
 
 
-SPARE: Final = 64  # A queue or heap may hold this many finished entries before it is compacted.
+# A queue or heap is not worth compacting until it has more than this many obsolete entries.
+SPARE: Final = 64
 
 
 # -- messages and effects of the sender --------------------------------------------------------------------------------
@@ -54,7 +55,7 @@ OutboxKey = tuple[int, int]
 
 
 class SentSpan(NamedTuple):
-    """Consecutive messages in their sender's journal. Each sequence numbers its messages from 1."""
+    """A range of consecutive messages in the sender's journal, numbered ``first`` to ``last`` inclusive."""
 
     to_agent: int
     priority: int
@@ -83,7 +84,10 @@ class SendDurableBatch(Struct, frozen=True):
 
 
 class ForgetMessages(Struct, frozen=True):
-    """An effect: delete these messages from the journal, and update their receipts. No later effect refers to them."""
+    """An effect: delete these messages from the journal, and report ``cause`` to any code that waits for them.
+
+    No later effect refers to these messages.
+    """
 
     spans: tuple[SentSpan, ...]
     # The cause is ACKED or EXPIRED.
@@ -97,7 +101,7 @@ SenderEffect = SendDurableBatch | ForgetMessages
 
 
 class SequenceKey(NamedTuple):
-    """Identifies a sequence: messages that are delivered in order."""
+    """Identifies a *sequence*: the ordered stream of messages from one sender to one agent, at one priority."""
 
     # This is the id of the sender's journal.
     journal_id: bytes
@@ -113,9 +117,10 @@ class ReceivedSpan(NamedTuple):
     last: int
     # This is the journal row that stores the messages.
     row: int = 0
-    # The expiry time uses the same clock as the ``now`` arguments.
+    # This is a time on the node's monotonic clock.
     expires_at: float | None = None
-    # The journal has recorded this many delivery attempts. If there are any, the span has only one message.
+    # This is the number of delivery attempts recorded in the journal. Attempts are counted per message, so a message
+    # with a nonzero count gets a span of its own.
     attempts: int = 0
     # If true, the sender keeps a copy of these messages, and may reassign them to another agent.
     is_reassignable: bool = False
@@ -181,14 +186,14 @@ class Gap(Struct, frozen=True):
 class DeliverSpan(Struct, frozen=True):
     """An effect: pass these messages to their agent's handler, one after the other.
 
-    If the handler suspends, the driver must stop delivering this span, and call ``DurableReceiver.handled``.
+    If the handler suspends, the caller must deliver no more of these messages, and must report the progress to
+    ``DurableReceiver.handled``.
 
-    If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
+    If ``must_count_first`` is true, the caller must commit the attempt count to the journal before the handler starts.
     This keeps a message that crashes its process from being retried forever.
 
-    First attempts usually skip that commit. After a restart, the commit is required for the first ``COUNTED_AT_START``
-    stored messages of each sequence. A message that caused a crash must be among those. So the driver must commit its
-    deletions before that many handled messages pile up in the journal.
+    The caller must also delete handled messages from the journal before ``COUNTED_AT_START`` of them pile up. After a
+    crash, only that many of a sequence's oldest messages are suspected, so the real cause could otherwise be missed.
     """
 
     span: ReceivedSpan
@@ -217,16 +222,17 @@ ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
-# This overhead is added to the size of each message. As a result, a batch holds at most 1024 messages.
+# For the size limits below, each message counts as its payload plus this overhead. This keeps a batch of tiny messages
+# to at most 1024 messages (``BATCH_BYTES / RECORD_BYTES``).
 RECORD_BYTES: Final = 64
 # Messages are stored together in one journal row, up to this total size. A larger message gets its own row.
 SPAN_BYTES: Final = 16 * 1024
 BATCH_BYTES: Final = 64 * 1024
 # At most this many bytes may be unacknowledged per node, unless a single message is larger.
 WINDOW_BYTES: Final = 1024 * 1024
-# Sequences of equal priority fill a batch round-robin, with this many bytes per turn.
+# When several agents have messages of equal priority, a batch takes this many bytes for each agent, round-robin.
 QUANTUM_BYTES: Final = BATCH_BYTES // 8
-# Every eighth batch begins with a lower priority, which prevents starvation.
+# Every eighth batch takes lower-priority messages first, so that they are not starved.
 LOW_PRIORITY_EVERY: Final = 8
 ANY_NUMBER: Final = 1 << 62
 
@@ -285,7 +291,8 @@ class OutboundSequence:
         self.gone = 0
         # This is the highest message number so far.
         self.newest = 0
-        # A paused sequence sends nothing and ignores acknowledgements, so that its messages can be renumbered.
+        # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
+        # because a rollback of its disk has made it use some numbers twice.
         self.is_paused = False
         # This is the highest number ever sent, and so the highest that a node may acknowledge.
         self.max_sent = 0
@@ -334,7 +341,7 @@ class ReceivingNode:
         queue[sequence] = None
 
     def batches(self) -> Iterator[SendDurableBatch]:
-        """Yield the batches that fit in the node's window now."""
+        """Yield batches of waiting messages, until the limits on unacknowledged data are reached."""
         while any(self._queues.values()):
             spans: list[SentSpan] = []
             afters: list[int] = []
@@ -366,8 +373,8 @@ class ReceivingNode:
                     continue
                 cost = sequence.waiting[0].cost
                 if cost > left:
-                    # The span does not fit, so it waits for the next batch. But if this batch is still empty and the
-                    # window allows it, send the span alone: an oversized span would otherwise never be sent.
+                    # The span does not fit, so it normally waits for a later batch. A span larger than ``BATCH_BYTES``
+                    # would never fit, so it gets a batch of its own.
                     if spans or (self.out_bytes and self.out_bytes + cost > WINDOW_BYTES):
                         return
                     left = cost
@@ -384,7 +391,7 @@ class ReceivingNode:
         return sequence.out_count < self._room.get(sequence.to_agent, ANY_NUMBER)
 
     def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
-        """Move waiting spans of a sequence into the batch, as far as they fit. Returns their size in bytes."""
+        """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
         waiting = sequence.waiting
         out = sequence.out
         used = 0
@@ -426,9 +433,9 @@ class DurableSender:
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
         """Create a sender.
 
-        The journal keeps some acknowledged messages, so that they can be reassigned to another agent.
-        ``last_assigned(agent, priority)`` returns the number of the last kept message, or 0. That number is sent with
-        the next message, so the receiver can detect whether it has lost any kept messages.
+        Some messages stay in the journal after their acknowledgement, in case another agent has to take them over.
+        ``last_assigned(agent, priority)`` returns the highest number among those messages, or 0. The sender passes this
+        number to the receiver, which uses it to detect lost messages.
         """
         self._last_assigned = last_assigned
         # This counts ignored acknowledgements and gap reports, such as those from a node that was not the receiver.
@@ -437,7 +444,8 @@ class DurableSender:
         self._of_agent: dict[int, list[OutboundSequence]] = {}
         # This maps each agent to its node.
         self._locations: dict[int, str] = {}
-        # This limits each agent's unacknowledged messages per priority. Agents that are not listed have no limit.
+        # This maps an agent to the number of messages that may be in flight to it, per priority. Agents that are not
+        # listed have no limit.
         self._room: dict[int, int] = {}
         self._nodes: dict[str, ReceivingNode] = {}
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
@@ -454,14 +462,17 @@ class DurableSender:
         spans: Iterable[tuple[SentSpan, int, float | None]],
         newest: Mapping[OutboxKey, int],
     ) -> tuple[SenderEffect, ...]:
-        """Load the journal's contents at the start. ``newest`` has the last number of each sequence."""
+        """Load the stored messages at startup. ``newest`` has the highest message number per (agent, priority)."""
         effects = self.append(now, spans)
         for key, sequence in self.sequences.items():
             sequence.newest = sequence.max_sent = max(sequence.newest, newest.get(key, 0))
         return effects
 
     def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Queue committed messages for sending. ``spans`` has (range, payload bytes, expiry), in ascending order."""
+        """Queue messages for sending, once they are committed to the journal.
+
+        Each item of ``spans`` is (message range, payload size, expiry time). The ranges must be in ascending order.
+        """
         touched: dict[OutboundSequence, None] = {}
         for span, size, expires_at in spans:
             sequence = self._sequence(span.to_agent, span.priority)
@@ -489,7 +500,7 @@ class DurableSender:
         return self.advance(now, self._of_agent.get(agent, ()))
 
     def limit(self, now: float, agent: int, room: int | None) -> tuple[SenderEffect, ...]:
-        """Allow an agent about ``room`` unacknowledged messages per priority. None removes the limit."""
+        """Set a soft limit of ``room`` messages in flight to an agent, per priority. None removes the limit."""
         if room is None:
             self._room.pop(agent, None)
         else:
@@ -498,11 +509,11 @@ class DurableSender:
 
     @property
     def agents(self) -> KeysView[int]:
-        """The destination agents that this sender tracks. The driver must call ``set_location`` for each."""
+        """The ids of the destination agents. The caller must report each agent's node with ``set_location``."""
         return self._of_agent.keys()
 
     def forget_idle(self) -> None:
-        """Forget all agents and nodes without messages. Later acknowledgements about them are ignored."""
+        """Stop tracking the agents and nodes that have no pending messages."""
         for agent, sequences in list(self._of_agent.items()):
             if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
                 del self._of_agent[agent]
@@ -513,7 +524,7 @@ class DurableSender:
         self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
 
     def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
-        """Process a node's acknowledgement. Raises ``ProtocolViolation``.
+        """Process a node's acknowledgement. Raises ``ProtocolViolation`` if it covers a message that was never sent.
 
         Each position is (agent, priority, last). The node has committed the messages for that agent and priority up to
         the number ``last``.
@@ -556,7 +567,7 @@ class DurableSender:
         return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
 
     def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
-        """Requeue spans at the front of their sequence, because the receiver has lost them after acknowledging them."""
+        """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
         sequence = self._sequence(spans[0][0].to_agent, spans[0][0].priority)
         expired = self._take_back(sequence, now)
         for span, size, expires_at in reversed(spans):
@@ -580,14 +591,17 @@ class DurableSender:
             yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
 
     def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
-        """Return the highest number that a node can have received, or None if the sequence does not go to that node."""
+        """Return the highest message number sent to an agent at this priority.
+
+        Returns None if sending is paused, or if the latest messages did not go to ``node_id``.
+        """
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
             return None
         return sequence.max_sent
 
     def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
-        """Stop sending messages that are damaged or reassigned. This does not delete them from the journal."""
+        """Remove ``span`` from the send queue, without deleting its messages from the journal."""
         sequence = self.sequences[span.to_agent, span.priority]
         for queue in (sequence.out, sequence.waiting):
             entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
@@ -645,7 +659,7 @@ class DurableSender:
         return sequence
 
     def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
-        """Find the sequence that an acknowledgement or gap report refers to, or return None if it must be ignored."""
+        """Return the sequence that a node's acknowledgement or gap report refers to. None means: ignore the reply."""
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
             self.stray_answers += 1
@@ -709,7 +723,7 @@ class DurableSender:
         nodes: dict[ReceivingNode, None] = {}
         for sequence in sequences:
             if sequence.node is not None:
-                # An acknowledgement may have freed window space at this node, so check it for more batches below.
+                # Try sending to this node again: an acknowledgement may have made room for more messages.
                 nodes[sequence.node] = None
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
             if location is None or (sequence.out and sequence.node is not None and sequence.node.node_id != location):
@@ -803,8 +817,8 @@ class InboundSequence:
         self.agent = agent
         # This is the agent's round-robin queue. The sequence joins the queue when there are messages to deliver.
         self.queue = agent.queue_of(key.priority)
-        # ``last`` is the highest committed message number. ``accepted`` also includes the commits in progress, whose
-        # last numbers are in ``in_flight``.
+        # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
+        # whether committed or not. ``in_flight`` has the last number of each range that is still being committed.
         self.last = last
         self.accepted = last
         self.in_flight: deque[int] = deque()
@@ -821,10 +835,10 @@ class InboundSequence:
         self.out: PendingSpan | None = None
         # After a failure, the first message is not retried before this time.
         self.retry_at: float | None = None
-        # If the sender reassigns messages while the handler is running, the arguments of ``keep_assigned`` are saved
-        # here, and applied when the handler finishes.
+        # ``keep_assigned`` cannot delete messages while the handler has them. It saves its arguments here, so that the
+        # deletion can be done when the handler finishes.
         self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
-        # Delivery pauses until this time, while the sender is asked whether it has reassigned the waiting messages.
+        # Delivery is paused until this time, because the sender may have moved the waiting messages to another agent.
         self.suspended_until: float | None = None
 
     def head(self) -> PendingSpan | None:
@@ -890,15 +904,15 @@ def ended_text(attempts: int, allowed: int) -> str:
 ATTEMPTS: Final = 10
 # Failed messages are retried with this exponential backoff. Half of each delay is random jitter.
 RETRY: Final = Backoff(0.1, 60.0)
-# After a failed commit, its messages are requested again only after this delay, because the disk may be full.
+# If storing messages fails, the receiver waits this long before it asks the sender to resend them. An immediate retry
+# would probably fail too, for example on a full disk.
 UNDO_WAIT_S: Final = 1.0
-# While a message that is suspected of crashing a process runs its last attempt, other suspect messages must wait. The
-# attempt could take hours, so this constant limits the wait. The limit applies only to messages with no recorded
-# attempts.
+# A message that is suspected of crashing a process gets its last attempt alone, while other suspect messages wait. That
+# attempt could take hours. So a message with no recorded attempts waits at most this long.
 ISOLATION_S: Final = 5.0
-# After a restart, this many messages at the front of each sequence are suspected of having crashed the process. Their
-# attempts are written to the journal before the handler starts. The node cannot tell exactly which message was running,
-# because first attempts are normally not recorded.
+# After a crash, the node cannot tell which message was being handled, because first attempts are normally not recorded.
+# So at startup, the node suspects this many of the oldest messages in each sequence. It records their attempts in the
+# journal before the handler starts.
 COUNTED_AT_START: Final = 4096
 
 
@@ -907,16 +921,16 @@ class DurableReceiver:
 
     Its methods return effects, which the caller must carry out in order.
 
-    ``first_new`` checks each arriving message for duplicates and gaps. From then on, another copy of the message counts
-    as a duplicate. But the message is acknowledged and delivered only after it is committed to the journal. The caller
-    must commit a sequence's messages in their order of arrival, and stop at the first commit that fails.
+    A *sequence* is the stream of messages from one sender to one agent, at one priority. The caller checks arriving
+    messages with ``first_new``, and commits the new ones to the journal. Only committed messages are acknowledged and
+    delivered. The caller must commit a sequence's messages in order, and stop at the first commit that fails.
 
-    Each sequence delivers one span (a range of messages) at a time. The next span waits until every earlier message has
-    succeeded or failed permanently. A failed message is split off into its own span for the retry. So order is kept
-    even when attempts fail, and a retry delays only its own sequence.
+    Messages are also handled in order. A message waits until every earlier message of its sequence has succeeded or
+    failed permanently. A retry does not delay other sequences.
 
-    When a process dies, any message that it was handling may be the cause. These messages are **poison candidates**. A
-    candidate's last attempt runs without other candidates, so that a harmless message does not become a dead letter.
+    When a process dies, any message that it was handling may be the cause. These messages are **poison candidates**.
+    Other candidates wait while one candidate has its last attempt. Otherwise, a crash caused by one message could use
+    up the last attempt of a harmless message.
     """
 
     def __init__(self, random: random.Random, attempts: int = ATTEMPTS) -> None:
@@ -932,8 +946,8 @@ class DurableReceiver:
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
-        # These sequences are delivering a message that may have crashed a process before. The value says whether this
-        # is the message's last allowed attempt.
+        # Each of these sequences is delivering a message that is suspected of an earlier crash. The value is true if
+        # the message is on its last allowed attempt.
         self._candidates: dict[InboundSequence, bool] = {}
         # These sequences wait for the deliveries in ``_candidates`` to finish. Their next messages may have crashed a
         # process too. Running such messages separately shows which one causes the crash.
@@ -945,10 +959,12 @@ class DurableReceiver:
     def restore(
         self, now: float, lasts: Mapping[SequenceKey, int], spans: Iterable[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
-        """Load the journal's contents at the start: the last number of each sequence, and the messages in order.
+        """Load the stored messages at startup. ``spans`` must be in order.
 
-        The previous process may have crashed while handling one of the first messages of a sequence, without recording
-        the attempt. So for those messages, the next attempt is written to the journal before the handler starts.
+        ``lasts`` maps each sequence to its highest message number.
+
+        One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
+        those messages is recorded before the handler starts (see ``COUNTED_AT_START``).
         """
         for key, last in lasts.items():
             self.sequences[key] = InboundSequence(key, last, self._agent(key.to_agent))
@@ -959,8 +975,8 @@ class DurableReceiver:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A message with no attempts left becomes a dead letter. A reassignable message must first be checked with
-            # its sender: another node may have the message by now, and could create a second dead letter.
+            # A message with no attempts left becomes a dead letter. Postpone that if the sender may have moved the
+            # message to another node, because both nodes could then create a dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
                 continue
@@ -1004,8 +1020,8 @@ class DurableReceiver:
         if first > checked and after > checked:
             self.gaps += 1
             if state is not None:
-                # If the numbers go backwards, the sender is resending, but still skips the missing messages. It has
-                # evidently not received the gap report, so allow another report.
+                # If ``first`` has not advanced since the last rejected range, the sender has started over without
+                # filling the gap. The gap report was probably lost, so allow another report.
                 if first <= state.gap_at:
                     state.is_gap_reported = False
                 state.gap_at = first
@@ -1056,9 +1072,10 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
-        """Roll back messages whose commit has failed. Later messages of their sequences must not be stored either.
+        """Forget ``spans``, because committing them to the journal has failed.
 
-        After ``UNDO_WAIT_S``, ``handle_timeout`` asks their senders to send them again.
+        The caller must also discard any later messages of the same sequences. After ``UNDO_WAIT_S`` seconds,
+        ``handle_timeout`` asks the senders to resend the messages.
         """
         for span in spans:
             state = self.sequences[span.sequence]
@@ -1074,7 +1091,10 @@ class DurableReceiver:
     # -- handlers ------------------------------------------------------------------------------------------------------
 
     def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
-        """Set an agent's concurrency limit, or 0 if it has no handler. Running handlers are not affected."""
+        """Set an agent's concurrency limit to ``slots``. Pass 0 if the agent has no handler.
+
+        Running handlers are not affected.
+        """
         found = self._agent(agent)
         found.slots = slots
         self._touched[found] = None
@@ -1111,7 +1131,7 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-        """Abandon the delivery of damaged messages that are no longer in the journal, and continue with the next."""
+        """Skip ``span``, whose messages are corrupt or otherwise undeliverable, and deliver the messages after it."""
         sequence, pending = self._delivered(span)
         self._end(pending)
         self._take_back(sequence)
@@ -1146,7 +1166,7 @@ class DurableReceiver:
     # -- messages that their sender may have given to another agent ----------------------------------------------------
 
     def suspend(self, now: float, sequence: SequenceKey, wait_s: float) -> bool:
-        """Deliver no more messages of a sequence until ``keep_assigned`` is called, or ``wait_s`` have passed.
+        """Pause the delivery of a sequence's messages for ``wait_s`` seconds. ``keep_assigned`` ends the pause early.
 
         Returns False if the sequence has no messages.
         """
@@ -1165,21 +1185,22 @@ class DurableReceiver:
         left: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> tuple[ReceiverEffect, ...]:
-        """Delete the messages that the sender has reassigned to other agents, and resume the sequence.
+        """Delete the messages that the sender has moved to other agents, and resume delivering the rest.
 
-        A running handler is not interrupted. A message counts as reassigned if all of these are true:
+        A running handler is not interrupted.
 
-        - Its number is at most ``last``.
-        - Its number is outside ``left``, the ranges that are still assigned to this agent.
-        - ``is_covered`` returns True for its span, which means that the sender has a record of the span.
+        Args:
+            last: Messages with a higher number are kept.
+            left: The ranges of message numbers that still belong to this agent. These messages are kept.
+            is_covered: Returns whether the sender tracks a span. Untracked spans are kept.
         """
         state = self.sequences.get(sequence)
         if state is None:
             return ()
         effects = self._cut(state, last, left, is_covered)
         if state.out is not None:
-            # The span that is being handled cannot be changed now. Save the arguments, so that ``_cut_rest`` can delete
-            # its reassigned messages when the handler finishes.
+            # The messages in ``state.out`` cannot be deleted while the handler has them. Save the arguments, so that
+            # ``_cut_rest`` can repeat the deletion when the handler finishes.
             state.cut = last, left, is_covered
         state.suspended_until = None
         self.wake(state)
@@ -1191,7 +1212,7 @@ class DurableReceiver:
             yield from (pending.span for pending in state.waiting if not pending.is_gone)
 
     def unended_spans(self, sequence: SequenceKey) -> list[ReceivedSpan]:
-        """Return a sequence's unfinished messages, including those being handled, as ranges, in order."""
+        """Return the message range that is being handled, if any, followed by the ranges that wait for delivery."""
         state = self.sequences.get(sequence)
         spans = list(self.waiting_spans(sequence))
         if state is not None and state.out is not None:
@@ -1235,7 +1256,7 @@ class DurableReceiver:
     def give_away(
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
-        """Delete waiting messages that this node has reassigned to other agents, and resume their sequence."""
+        """Delete ``spans``, which this node has handed to other agents. Then resume delivering the other messages."""
         state = self.sequences[sequence]
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
@@ -1374,19 +1395,18 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # If some of these messages are requeued, their next delivery can start without first recording the attempt
-            # in the journal.
+            # Reset the flag: the need to record the attempt first applies only to this delivery.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
-        """Try to start delivering a message that may have crashed a process. Return False if the message must wait.
+        """Try to start delivering a message that is suspected of crashing a process. Return False if it must wait.
 
-        Such a message runs its last attempt without other suspect messages, so that a new crash has a clear cause.
+        A suspect message gets its last attempt alone, so that it is not blamed for another message's crash.
         """
         is_last = 0 < pending.attempts == self._attempts - 1
-        # Check whether another suspect message is running its last attempt. Such an attempt starts only while
-        # ``_candidates`` is empty, so it would be the first entry.
+        # ``has_last`` is true if another message in ``_candidates`` is on its last attempt. Checking the first entry is
+        # enough, because a last attempt starts only while ``_candidates`` is empty.
         has_last = next(iter(self._candidates.values()), False)
         if (is_last and self._candidates) or (has_last and (pending.attempts or now < self._isolated_until)):
             self._blocked[sequence] = None
@@ -1435,7 +1455,7 @@ class DurableReceiver:
             self._expiring -= 1
 
     def _delivered(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
-        """Return the sequence and the unfinished messages of a span that is being handled."""
+        """Look up the delivery state of ``span``, which must be with a handler now."""
         sequence = self.sequences.get(span.sequence)
         pending = sequence.out if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:

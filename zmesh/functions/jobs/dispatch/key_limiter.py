@@ -25,8 +25,9 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# Concurrency keys are hexadecimal hashes. This many leading digits select a key's *gate*, a counter in the store that
-# detects concurrent claims (see ``KeyLimiter``). Two digits give only 256 gates, so gates need no cleanup.
+# A *gate* is a counter in the store that detects simultaneous claims of jobs (see ``KeyLimiter``). Concurrency keys are
+# hexadecimal hashes, and share a gate if this many leading digits match. That gives at most 256 gates, few enough that
+# they never need to be deleted.
 GATE_DIGITS: Final = 2
 # If a job's concurrency key takes longer than this to compute, later jobs are queued without waiting for it.
 SLOW_KEY_S: Final = 1.0
@@ -54,8 +55,8 @@ class _KeyGroup:
     __slots__ = ("admitted", "holders", "waiting")
 
     def __init__(self) -> None:
-        # These jobs count toward the key's limit. Each has a reference count: one if its stored record names the key,
-        # plus one for each of its attempts that is still running.
+        # These jobs count toward the key's limit. The values are reference counts. A job has one reference from its
+        # first claim until it ends. Each running attempt adds another.
         self.holders = Counter[str]()
         # ``waiting`` has the unclaimed jobs in start order. If the key has N free slots, the first N jobs are also in
         # ``admitted`` and in the ready queue.
@@ -64,17 +65,17 @@ class _KeyGroup:
 
 
 class KeyLimiter:
-    """Admits a job to the ready queue only while the number of jobs that hold its concurrency key is below the limit.
+    """Limits the number of active jobs that have the same concurrency key. Other jobs stay out of the ready queue.
 
-    A job holds its key from its first claim until it ends. The claim writes the key into the job's record, and the
-    dispatcher counts those records. Releasing the key therefore needs no separate write, which a crash could prevent.
+    A job holds its key from the time a worker first claims the job until the job ends. The claim writes the key into
+    the job's record. The dispatcher counts the unfinished jobs with that key, so a key needs no explicit release.
 
     The dispatcher's count may be stale, so each claim also increments a counter in the store, the key's *gate*. If the
-    dispatcher saw room for N more jobs, the claim succeeds only if the counter has grown by less than N since then.
+    dispatcher saw room for 3 more jobs, claims fail once the counter has grown by 3.
 
-    A thread can outlive a job that was cancelled or has timed out, and must still count toward the limit. So each
-    attempt also writes a *hold*, a store key that is attached to its worker's lease. The worker deletes the hold when
-    the attempt's last thread has ended.
+    A thread can outlive a job that was cancelled or has timed out. That thread must still count toward the limit. So
+    each attempt also writes a marker to the store, called a *hold*. The hold is deleted when the attempt's last thread
+    ends, or when the worker's lease expires.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
@@ -92,8 +93,8 @@ class KeyLimiter:
         # The following dictionaries are indexed by job id.
         # ``_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
         self._keys: dict[str, tuple[str, str]] = {}
-        # ``_held_keys`` has the concurrency key that each job currently holds. Each running attempt also writes a
-        # marker to the store, and ``_holds`` lists those markers.
+        # ``_held_keys`` has the concurrency key that each job currently holds.
+        # ``_holds`` has one store key for each attempt of the job that is still running.
         self._held_keys: dict[str, str] = {}
         self._holds: dict[str, dict[str, None]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
@@ -111,7 +112,10 @@ class KeyLimiter:
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
-        """Apply a job's new record, which is None if the job has ended. If the job is unclaimed, call ``add`` next."""
+        """Process a change to a job's stored record. ``record`` is None if the job has ended.
+
+        This removes the job from the queue. If the job is still unclaimed, the caller must requeue it with ``add``.
+        """
         earlier_key = self._held_keys.pop(job_id, "")
         if record is not None and record.concurrency_key:
             self._held_keys[job_id] = record.concurrency_key
@@ -149,8 +153,8 @@ class KeyLimiter:
     def terms_of(self, job_id: str) -> tuple[str, int]:
         """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
 
-        Each claim increments a counter in the store. A worker can claim this job only while that counter is below
-        ``bound``. A bound of 0 disables the check.
+        The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments a counter in the
+        store, and succeeds only if the counter was below ``bound``. A bound of 0 disables the check.
         """
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
         if not key or job_id in self._held_keys:
@@ -159,7 +163,7 @@ class KeyLimiter:
         return key, self._gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
 
     def learn(self, job_id: str, key: str) -> None:
-        """Store a key that another worker has computed for a job. Call ``add`` next."""
+        """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
         if job_id in self._keys:
             self._withdraw(job_id)
             self._keys[job_id] = self._keys[job_id][0], key
@@ -176,7 +180,8 @@ class KeyLimiter:
             self._unread[job.job_id] = job
             self._wakeup.set()
         elif not key:
-            # The key could not be computed here. The worker tries again, or reports why the arguments are invalid.
+            # Computing the concurrency key has failed. Admit the job anyway, so that a worker can either compute the
+            # key or report the error.
             self._admit(job)
         else:
             self._waiting[job.job_id] = job
@@ -290,7 +295,7 @@ class KeyLimiter:
 def compute_key(signature: Signature, limit: KeyLimit, stored: Sequence[KeyValue]) -> str:
     """Return the concurrency key for a job's stored arguments, or "" if the job has been deleted.
 
-    This runs the user's validators and properties, so it can block, and can raise any exception.
+    This runs user code, such as argument validators. It can therefore block, or raise any exception.
     """
     if not stored:
         return ""

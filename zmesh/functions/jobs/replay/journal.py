@@ -1,4 +1,4 @@
-"""``JobJournal``: writes the entries and the status of one job in batches, and enforces the limits of its history."""
+"""``JobJournal``: writes a job's history and status to the store in batches, and limits the size of the history."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
-# A job can record at most this many steps, because a worker reads them all to resume the job. Sleeps and waits for
-# outside input count as steps.
+# A job can record at most this many steps, because a worker reads them all to resume the job. Each sleep counts as a
+# step, and so does each wait for outside input.
 MAX_STEPS: Final = 10_000
 # The size of a job's history is limited, because a worker holds it in memory to replay it.
 MAX_DATA_BYTES: Final = 256 * KIB * KIB
 # A job's status includes the size of its history. To save writes, that size is updated only after growing this much.
 DATA_BYTES_TOLERANCE: Final = 256 * KIB
-# A batch has at most this many writes. The rest of a transaction is reserved for updates such as the job's status.
+# A batch has at most this many writes. That leaves room in its transaction for other writes, such as the job's status.
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 # A transaction has at most this size, unless a single value is larger.
 BATCH_BYTES: Final = 256 * KIB
 # This is the minimum interval between background writes of a job's status.
 STATUS_INTERVAL_S: Final = 0.2
-# This prefix keeps old workers (storage format 5) from running a job of format 6. An old worker can get such a job when
-# an old client retries it. Old workers ignore the format number, but decline a job whose stored default values are
-# invalid. So the prefix adds a default for an argument that no function has.
+# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such workers do not check
+# the format number, but they do reject a job whose stored argument defaults are invalid. So these bytes are written in
+# front of the real defaults, and declare a default for an argument that does not exist.
 #
 # ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
 FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
@@ -89,7 +89,7 @@ class JobJournal:
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
-        # These are the job's encoded default values, which are stored under the key ``JOB_DEFAULTS``.
+        # These are the encoded default values of the job's arguments. They are stored under the key ``JOB_DEFAULTS``.
         self._defaults = b""
         self._is_format_6 = False
         self._timeline = Timeline(prefix)
@@ -124,7 +124,8 @@ class JobJournal:
             entry = decode_entry(stored.value)
             if entry.name:
                 self._entries.setdefault(entry.scope, {})[name] = entry
-                # Restore the job's storage format number. An older zmesh drops that field when it rewrites the job.
+                # The job's record states which storage format the job needs. Set that field again, because an older
+                # zmesh version may have rewritten the record without it.
                 if entry.needs_format_5:
                     self._claim.require_format_5()
             else:
@@ -156,12 +157,15 @@ class JobJournal:
         return self._entries.get(scope, {}).values()
 
     def recorded_names(self) -> set[str]:
-        """The names of the operations that have a result. Call this before the replay, which frees the entries."""
+        """Return the names of the operations, such as steps, that have a result in the job's history.
+
+        Call this before replaying the job, because the replay removes history entries from memory.
+        """
         entries = (entry for of_scope in self._entries.values() for entry in of_scope.values())
         return {entry.name for entry in entries if entry.outcome is EntryOutcome.RESULT}
 
     def forget(self, scope: str) -> None:
-        """Free the history entries of a job or step that does not run again in this attempt."""
+        """Free the in-memory history of ``scope``, a job or step that will not run again in this attempt."""
         self._entries.pop(scope, None)
 
     # -- adding --------------------------------------------------------------------------------------------------------
@@ -235,7 +239,7 @@ class JobJournal:
     def is_behind(self) -> bool:
         """Whether ``flush`` must be called before the job's code continues.
 
-        That is the case if writes from ``add_barrier`` are still queued, or the store shows the job as suspended.
+        A flush is needed to store writes from ``add_barrier``, or to record that a suspended job is running again.
         """
         return self._written < self._barrier or self._claim.is_stored_as_suspended
 
@@ -284,7 +288,7 @@ class JobJournal:
 
     def _next_batch(self) -> tuple[int, list[Write]]:
         """Return how many items of ``_groups`` fit into the next transaction, and their writes."""
-        # Keep only the last write to each key, because etcd refuses a transaction that writes a key twice.
+        # Keep only the last write to each key. The store may be etcd, where a transaction cannot write a key twice.
         writes: dict[str, Write] = {}
         count = 0
         size = 0

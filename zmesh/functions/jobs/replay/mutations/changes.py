@@ -5,10 +5,11 @@ called a *baseline*. When the job receives the step's result, the differences fr
 history. Concurrent steps share an object's baseline. The baseline is updated after each result, so that each change is
 stored only once.
 
-A recorded change may really have come from other code that ran at the same time:
+A snapshot cannot show who made a change. Other code may have modified the object while the step ran:
 
-- The job's own code repeats the change in a replay, so nothing needs restoring.
-- A concurrent step that has to run again could apply the change twice. zmesh blocks the job to prevent that.
+- If the job's own code made the change, that code makes it again in a replay, so nothing needs restoring.
+- If a concurrent step made the change, running that step again would apply the change twice. zmesh blocks the job
+  instead of running that step.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class ObjectPatch(msgspec.Struct, array_like=True):
     kind: str
     # These are the numbers of items or attributes in the object before and after the change.
     sizes: tuple[int, int]
-    # If true, a replay skips this patch when it cannot be applied. This is meant for objects such as API clients and
-    # caches.
+    # If true, a replay only logs a warning when it cannot apply this patch. This suits internal state that the job is
+    # unlikely to depend on, such as an API client's cache.
     is_optional: bool
     edit: bytes = b""
     # If the change could not be encoded, this is the error message, and ``edit`` is empty.
@@ -101,7 +102,8 @@ class WatchedObjects:
 
     def __init__(self, parent: WatchedObjects | None) -> None:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
-        # The job no longer waits for these steps, but their threads may still be changing their arguments.
+        # The job has stopped waiting for these steps, for example after a timeout. Each step's thread may still be
+        # running, and modifying the step's arguments.
         self.abandoned: deque[ArgumentWatch] = deque()
         self.parent = parent
 
@@ -128,8 +130,8 @@ class ArgumentWatch:
     ) -> None:
         self.has_started = False
         self.has_finished = False
-        # If true, running this step again is unsafe. A replay has restored changes to an object that this step shares
-        # with another step. This step may have made some of those changes, and would then apply them twice.
+        # This is true if a replay has restored changes to an object that this step shares with another step. Some of
+        # those changes may have come from this step, so running this step again could apply them twice.
         self.is_entangled = False
         self._objects = objects
         self._name = name
@@ -152,7 +154,10 @@ class ArgumentWatch:
                     self._join(baseline, (other._name, *path))
 
     def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
-        """Return a ``(path, baseline)`` pair for each object reachable from ``pending``. Creates missing baselines."""
+        """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
+
+        An object's existing snapshot is reused.
+        """
         baselines = self._objects.baselines
         found = {}
         for path, value, is_optional in pending:
@@ -222,10 +227,11 @@ class ArgumentWatch:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def finish(self, room_bytes: int) -> bytes:
-        """Mark the step as finished, and return the encoded changes to its arguments.
+        """Mark the step as finished, and return the encoded changes to its arguments (see ``record``).
 
-        If another finished step shares a changed object, return only a hash of the changes. The caller must then call
-        ``record`` to get the full changes when the job receives this step's result.
+        Another finished step may be about to record changes to the same object. To avoid storing those changes twice,
+        this method then returns only a hash. The caller must get the changes from ``record`` later, when the job
+        receives this step's result.
         """
         is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
         self.has_finished = True
@@ -275,7 +281,7 @@ class ArgumentWatch:
         return has_same_fields or (self._may_have_clients and not is_data(after))
 
     def advance(self) -> None:
-        """Update the snapshots of shared objects, so that other steps do not record the same changes again."""
+        """Update the snapshots that concurrent steps also use, so that those steps do not record the same changes."""
         self._rebuild_sets()
         for baseline in list(self._paths):
             contents = self._read(baseline.value)
@@ -291,7 +297,7 @@ class ArgumentWatch:
                         watch._join(added, (None, watch._added))
 
     def _rebuild_sets(self) -> None:
-        """Refill each changed set in a fixed order, so that the original run and a replay iterate over it alike."""
+        """Rebuild each changed set, so that its iteration order is the same in the original run and in a replay."""
         for key, (value, contents) in self._present.items():
             baseline = self._objects.baselines.get(key)
             if type(value) is not set or (baseline is not None and baseline.contents == contents):
@@ -299,8 +305,8 @@ class ArgumentWatch:
             members = sorted(contents, key=hash)
             # A shared set is left alone, because another step's thread may be using it.
             if not self._objects.is_shared(value) and len(members) == len(value):
-                # In CPython, ``set.pop`` resumes at the hash table slot of the previous pop, even after ``clear``.
-                # Adding and popping 0 resets that position.
+                # ``set.pop`` must also give the same results in a replay. CPython remembers where the previous pop
+                # stopped, even after ``clear``. Adding and popping 0 resets that position.
                 value.clear()
                 value.add(0)
                 value.pop()
@@ -356,10 +362,11 @@ class ArgumentWatch:
 
 
 def _keep_own_values(before: Any, present: Any, target: Any) -> None:
-    """Preserve object identity when a replay restores a dict or an object's attributes.
+    """Keep the objects that the job's own code has assigned, when a replay restores a dict or attributes.
 
-    The job's code may have assigned values while the step ran, and may still hold references to them. Put these values
-    into ``target``, in place of the copies that were decoded from the job's history.
+    ``before`` has the contents from when the step began, and ``present`` the current contents. ``target`` has the
+    recorded contents, in which new values are only copies. Replace those copies with the equal objects from
+    ``present``, because the job may still refer to those objects.
     """
     for key, part in present.items():
         old = token_of(before.get(key, ABSENT))
@@ -373,10 +380,10 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
 
 
 def _keep_own_items(before: Any, present: Any, target: Any) -> None:
-    """Preserve object identity when a replay restores a sequence.
+    """Keep the items that the job's own code has added, when a replay restores a collection such as a list.
 
-    The job's code may have added items while the step ran. Put these items into ``target``, in place of the copies that
-    were decoded from the job's history.
+    The added items are in ``present``, but not in ``before``. ``target`` has copies of them, decoded from the job's
+    history. Replace the copies with the originals, because the job may still refer to the originals.
     """
     old_tokens = set(map(token_of, before))
     places: dict[object, deque[int]] = {}
