@@ -47,9 +47,10 @@ from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
 # Traffic is counted as each frame's encoded size plus the overhead of ZMTP and CURVE. The estimate of the TCP/IP
 # overhead assumes that the kernel sends each frame in a separate packet.
 
-# ZMTP adds flags and a length. CURVE adds a command name, a nonce, an authenticator and one byte of flags.
+# This is ZeroMQ's overhead per frame. ZMTP adds flags and a length. CURVE adds a command name, a nonce, an
+# authenticator and one byte of flags.
 ZMTP_CURVE_BYTES: Final = 35
-# This covers the IPv4 and TCP headers, with timestamps, of two packets: the frame and its acknowledgement.
+# This is the TCP/IP overhead per frame: the headers of one data packet and one ACK. It assumes IPv4 and TCP timestamps.
 TCP_IP_BYTES: Final = 104
 CERTIFICATE: Final = b"c" * 300  # the size of a real node certificate
 SIZE_CACHE_ENTRIES: Final = 64
@@ -57,7 +58,7 @@ LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 
 
 class UnfetchedRecords(RecordStore):
-    """Fetches no membership records, because the benchmark measures only the gossip of their hashes."""
+    """A stub that never downloads the details of other members, so that the benchmark measures only gossip traffic."""
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Ignore the changes."""
@@ -127,12 +128,15 @@ class SimulatedMesh:
         return self.random.sample(self.names, count)
 
     def power_off(self, name: str) -> None:
-        """Stop a host and its kernel, so that its peers see no closed connections."""
+        """Simulate a power failure: the host goes silent without closing its connections."""
         self.world.hosts[name].power_off()
         self.mesh.dark.add(name)
 
     def deaths_since(self, when: float) -> dict[str, list[float]]:
-        """Map each node declared dead since ``when`` to its peers' detection times, in seconds after ``when``."""
+        """Return ``{node name: detection times}`` for the nodes that were declared dead since ``when``.
+
+        Each time says when one peer learned of the death, in seconds after ``when``.
+        """
         deaths: dict[str, list[float]] = {}
         for at, _, told in self.mesh.told:
             if told.kind is MemberEventKind.DIED and at >= when:
@@ -140,7 +144,7 @@ class SimulatedMesh:
         return deaths
 
     def bytes_sent(self, names: Sequence[str] | None = None) -> dict[str, int]:
-        """Return the bytes that each host has sent since the start."""
+        """Return how many bytes each host has sent since the simulation started."""
         return {name: self.world.hosts[name].sent_bytes for name in names or self.names}
 
     def frames_sent(self) -> int:
@@ -158,8 +162,8 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 # -- the baseline: plain SWIM ------------------------------------------------------------------------------------------
 
-# In plain SWIM, one peer's suspicion is enough to remove a node, unless the node refutes it in time. The peer does not
-# probe the node's port, and does not consider that it may be slow itself. This baseline uses zmesh's timeouts.
+# In plain SWIM, one peer's suspicion is enough to remove a node, unless the node objects in time. Unlike zmesh, plain
+# SWIM does not probe the suspect's port, or allow for delays in the local process. Both use the same timeouts here.
 
 
 class _PlainDetector(FailureDetector):
@@ -180,7 +184,7 @@ class PlainSwim(GossipOnly):
 
 
 def plain_settings(settings: MembershipSettings) -> MembershipSettings:
-    """Return settings with which a single accusation removes a node."""
+    """Return a copy of ``settings`` in which one peer's suspicion is enough to remove a node."""
     return replace(settings, quorum=1, agreement=0.0)
 
 
@@ -260,9 +264,10 @@ def slow(
     is_plain: bool = False,
     is_frozen: bool = False,
 ) -> Measured:
-    """Count false positives while 10% of the processes pause for 1 to 5 s, every 6 to 30 s.
+    """Count how often a live node is declared dead while 10% of the processes keep pausing.
 
-    ``is_plain`` selects plain SWIM. With ``is_frozen``, the kernel pauses too, as in a suspended virtual machine.
+    These processes pause for 1 to 5 s, every 6 to 30 s. With ``is_frozen``, their kernels pause too, as in a suspended
+    virtual machine. With ``is_plain``, the nodes use plain SWIM instead of zmesh's failure detector.
     """
     in_force = plain_settings(settings) if is_plain else settings
     machine_class = PlainSwim if is_plain else GossipOnly
@@ -292,7 +297,7 @@ def slow(
 
 
 def flap(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
-    """Count the removals while ten nodes alternate between 20 s of isolation and 20 s of connection."""
+    """Make ten nodes go offline and online in turns of 20 s, and count the nodes that the mesh removes."""
     simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
     bad = simulation.some(FAULTY_NODES)
 
@@ -308,7 +313,7 @@ def flap(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> 
 
 
 def lossy(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
-    """Count the removals while ten nodes lose 80% of their outgoing messages."""
+    """Make ten nodes lose 80% of their outgoing messages, and count the nodes that the mesh removes."""
     simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
     bad, since = simulation.some(FAULTY_NODES), simulation.world.now
     for name in bad:

@@ -1,4 +1,4 @@
-"""Measures the CPU time that each option and destination adds to a request, with 100 requests in flight.
+"""Compares the CPU cost of requests with different options and destinations, with 100 requests in flight.
 
 Run: ``python perf/request_costs.py``. It is short for ``python perf/cliffs.py --case requests/100``.
 """

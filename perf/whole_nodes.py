@@ -3,8 +3,8 @@
 Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Set ``ZMESH_TRANSPORT=tls`` to measure TLS.
 
 Each node is an ``AgentNetwork`` with its own keys and one agent. Nodes use TCP on loopback, as if they were on separate
-machines. They are enrolled, and zmesh is imported, before the clock starts. All then start at once, with the first node
-as their seed. They have converged when every node lists every other node as active, with its agent.
+machines. All nodes start at once, with the first node as their seed. The mesh has converged when every node lists all
+nodes and agents as active. The measured time excludes enrolling the nodes and importing zmesh.
 
 - ``rest/60``: the CPU time and the memory of an idle node, with one node per process.
 - ``join/60``, ``join/200``: the time to converge, with 1 and with 50 nodes per process.
@@ -54,7 +54,7 @@ Settings = Mapping[str, Any]
 
 
 async def converge(host: Host, nodes: int) -> float:
-    """Start this process's nodes, and return the time at which they all list every node and agent as active."""
+    """Start this process's nodes, and wait until each has discovered the whole mesh. Return the finishing time."""
 
     async def one(number: int) -> None:
         if number not in host.networks:
@@ -138,7 +138,7 @@ def _at_rest(mesh: WholeMesh) -> dict[str, float]:
 
 
 def use(mesh: WholeMesh) -> dict[str, float]:
-    """Time a request to every node, a broadcast, and the detection of a killed process."""
+    """Measure how long the nodes take to answer one request each, receive a broadcast, and detect a killed process."""
     times = {
         "answered_s": _timed(mesh, request_each_node, mesh.nodes),
         "to_the_last_max_s": _timed(mesh, receive_broadcast),
@@ -164,7 +164,7 @@ def thousand(nodes: int, per_process: int, settings: Settings) -> Measured:
         return _joined(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
 
 
-# Each case has its measuring function, its number of nodes, and its number of nodes per process.
+# This maps each case to (benchmark function, number of nodes, nodes per process).
 CASES: Final = {
     "rest/60": (rest, 60, 1),
     "join/60": (join, 60, 1),

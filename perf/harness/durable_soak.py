@@ -27,12 +27,12 @@ from harness.servers import node_port
 
 # -- finding lost, duplicate and reordered messages --------------------------------------------------------------------
 
-# Each message has a number, whose upper 32 bits identify the sending process. Each process counts from 0, so a bitmap
-# can hold its numbers: ten million take 1.2 MB.
+# Each message has a 64-bit number. The upper 32 bits identify the sending process, and the lower 32 bits count up from
+# 0. Such consecutive numbers fit well in a bitmap, which needs only 1.2 MB for ten million messages.
 
 NUMBER_BYTES = 8
 PROCESS_BITS = 32
-# A task sends this many messages at once, and logs only the first number of the batch.
+# The sender sends messages in batches of this size. It logs a batch by writing the number of the first message.
 BATCH_SIZE = 250
 ROWS_AT_A_TIME = 100_000
 
@@ -140,7 +140,8 @@ TASKS = 10
 # The sender pauses when about this many of its messages have not been handled yet. Otherwise, it would fill the disk
 # while the receiver is suspended.
 AHEAD = 40_000
-# This is the timeout of ``receipt.handled``. It is short, because a crash can lose the receiver's confirmation.
+# The sender waits this long for confirmation that a batch was handled. A crash can lose the confirmation, so after this
+# timeout the sender polls the receiver's database instead.
 HANDLED_S = 2.0
 WAIT_S = 0.05
 CHECKPOINT_PAGES = 20_000
@@ -148,7 +149,7 @@ ACCEPTED, DATABASE = "accepted", "handled.sqlite"
 
 
 def recorder(job: Job) -> Callable[[zmesh.AgentMessage], None]:
-    """Return a handler that commits each message's number to the table ``handled``, or to ``again`` if redelivered."""
+    """Return a handler that stores each message's number in the table ``handled``. Duplicates go to table ``again``."""
     # The timeout is long because other processes may be writing to the same database.
     connection = sqlite3.connect(Path(job.home) / DATABASE, timeout=START_S)
     connection.execute("PRAGMA journal_mode = WAL")
@@ -177,7 +178,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Send until told to stop, staying at most about ``AHEAD`` messages ahead of the handler."""
+    """Send durable messages until told to stop. Pause whenever the receiver is about ``AHEAD`` messages behind."""
     agent = await network.register_agent(CONNECTING)
     stop = asyncio.ensure_future(channel.wait_async())
     batches = iter(range(job.count << PROCESS_BITS, (job.count + 1) << PROCESS_BITS, BATCH_SIZE))
@@ -227,7 +228,7 @@ class _Sender:
             await asyncio.wait([self._stop], timeout=WAIT_S)
 
     def _last_handled(self) -> int:
-        """Return the number of the last handled message, which an earlier process may have sent."""
+        """Return the number of the last handled message. That message may date from before the sender's restart."""
         try:
             with closing(sqlite3.connect(self._database, timeout=0)) as connection:
                 row = connection.execute("SELECT number FROM handled ORDER BY rowid DESC LIMIT 1").fetchone()
@@ -237,7 +238,7 @@ class _Sender:
 
 
 RECEIVER, SENDER = 0, 1
-# The values are probabilities in percent.
+# This maps each fault to the probability that it is chosen, in percent.
 FAULTS = {
     "SIGKILL of the receiver": 30,
     "SIGKILL of the sender": 30,
@@ -251,11 +252,11 @@ SOON = 0.3
 SOON_S, LATE_S = (0.2, 2.0), (2.0, 30.0)
 # The duration of a suspension is drawn log-uniformly from this range.
 STOPPED_S = (1.0, 60.0)
-# After this long without progress, the missing messages count as lost.
+# If no message is handled for this long at the end of the test, the remaining messages count as lost.
 STALL_S = 120.0
 POLL_S = 0.2
 PROGRESS_S = 30.0
-# A few unexpected exits are tolerated, because another program can take the port of a dead node.
+# The test tolerates this many unexpected exits. A restarted node can fail just because another program took its port.
 MAX_UNEXPECTED_EXITS = 10
 
 
@@ -305,7 +306,7 @@ class _Soak:
             self.kill(one)
 
     def sample_memory(self) -> None:
-        """Update the peak resident memory from both processes."""
+        """Update ``peak_kb``, the highest resident memory that either process has reached."""
         for process in self.processes:
             with contextlib.suppress(OSError, StopIteration):
                 lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
@@ -321,7 +322,7 @@ class _Soak:
             process.__exit__(None, None, None)
 
     def journals_bytes(self) -> int:
-        """The size of both journals' files, which never shrink."""
+        """Return the total size of both journal files. The files never shrink, so this is also their peak size."""
         return sum(path.stat().st_size for path in self._home.glob("*/nodes/*/messages.sqlite"))
 
     def left(self) -> int:
@@ -335,7 +336,7 @@ class _Soak:
 
 
 class _FaultSchedule:
-    """Injects random faults until the time or the message count is reached, or the test is interrupted."""
+    """Injects random faults. It stops after ``seconds``, or once the count of handled messages reaches ``messages``."""
 
     def __init__(self, soak: _Soak, rng: random.Random, seconds: float, messages: float) -> None:
         self._soak = soak
@@ -395,9 +396,9 @@ class _FaultSchedule:
 
 
 def run(seconds: float, messages: float, seed: int, loop: str) -> int:
-    """Inject faults, wait for the outstanding messages, and print a report. SIGTERM ends the faults early.
+    """Inject faults, wait for the outstanding messages, and print a report.
 
-    Return 1 if a message was lost, applied twice, or handled out of order.
+    SIGTERM stops the fault injection early. Returns exit code 1 if a message was lost, applied twice, or reordered.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="zmesh-soak-") as home:

@@ -1,7 +1,8 @@
-"""The workload of ``perf/jobs.py``, and its workers and clients for DBOS and Celery.
+"""Runs the benchmark of ``perf/jobs.py`` on DBOS and Celery, for comparison with zmesh.
 
-Each system has a server that fsyncs every commit, one worker and a blocking client, connected by Unix sockets. A job is
-stored before ``spawn`` returns, runs again if its worker dies, and has a stored result.
+Each system runs one server, one worker and one blocking client, connected by Unix sockets. All systems give the same
+guarantees: the server fsyncs a job before ``spawn`` returns, the job runs again if its worker dies, and the result is
+stored.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ def began_ns() -> int:
 
 
 def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
-    """Report the throughput of ``job.count`` jobs, and then the start latency of ``job.warmup`` single jobs."""
+    """Report a job queue's throughput, and its latency from submitting a job to starting it.
+
+    Throughput is measured with ``job.count`` jobs. Latency is measured with ``job.warmup`` jobs, run one at a time.
+    """
 
     def many(count: int) -> None:
         for result in [spawn() for _ in range(count)]:
@@ -63,7 +67,7 @@ def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
 
 
 def _module(name: str) -> Any:
-    """Import DBOS or Celery. Packages in its download directory take precedence over installed packages."""
+    """Import DBOS or Celery. Prefer the copy that was downloaded to ``SERVERS`` over an installed copy."""
     sys.path.insert(0, str(SERVERS / name))
     return importlib.import_module(name)
 
@@ -97,8 +101,8 @@ def postgres_programs() -> Path:
 def postgres(home: Path) -> Iterator[str]:
     """Run PostgreSQL, and yield its URL.
 
-    The server gets larger shared buffers than by default, and fsyncs every commit. It refuses to run as root, so in
-    that case it is started as the user ``nobody``.
+    The server gets 512 MB of shared buffers, and fsyncs every commit. PostgreSQL refuses to run as root. If the current
+    user is root, the server therefore runs as ``nobody``.
     """
     programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
     if user is not None:
@@ -139,7 +143,7 @@ def dbos_spawn(channel: Channel, job: Job) -> None:
 
 @contextlib.contextmanager
 def redis(home: Path, port: int = 0) -> Iterator[str]:
-    """Run Redis, and yield the path of its Unix socket. It also listens on ``port``, unless that is 0."""
+    """Run Redis, and yield the path of its Unix socket. If ``port`` is nonzero, Redis also listens on that TCP port."""
     options = {"bind": "127.0.0.1", "port": port, "unixsocket": home / "socket", "dir": home}
     options |= {"appendonly": "yes", "appendfsync": "always"}
     words = [word for name, value in options.items() for word in (f"--{name}", str(value))]

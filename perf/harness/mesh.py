@@ -37,7 +37,8 @@ from harness.runner import (
     run_on_loop,
 )
 
-# These are the agent ids in the listening and the connecting process. Subscribers' ids start at ``CONNECTING``.
+# These are agent ids. One benchmark process listens for connections, and its agent has the id ``LISTENING``. The other
+# processes connect to it, and their agents are numbered from ``CONNECTING``.
 LISTENING = 1
 CONNECTING = 2
 DEADLINE_S = 10.0
@@ -89,7 +90,7 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
 # To check which transport a run used, ``timed`` reads the kernel's byte counters of the open TCP connections. If the
 # node counted more bytes than the kernel, the rest went over Unix sockets, or over connections that are now closed.
 
-# These are offsets from a node's first port. The control plane uses the offsets 0 and 1.
+# A node listens on consecutive ports. These are the offsets of its data port and its publish port from the first one.
 DATA_PORT, PUBLISH_PORT = 2, 3
 TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sent of Linux's ``struct tcp_info``
 # A run may send this fraction of its traffic, plus this many bytes, over the wrong transport. The allowance covers
@@ -99,7 +100,7 @@ POLL_S = 0.01
 
 
 class WrongTransport(Exception):
-    """A run's traffic did not use the transport that its result would be labelled with."""
+    """Raised if a benchmark's traffic did not use the requested transport."""
 
 
 class TcpConnection(NamedTuple):
@@ -112,9 +113,10 @@ class TcpConnection(NamedTuple):
 
 @asynccontextmanager
 async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = START_S) -> AsyncIterator[Stopwatch]:
-    """Yield a stopwatch once ``transport`` is in use. Raises ``WrongTransport`` if the block uses another transport.
+    """Wait until the node uses ``transport``, and then yield a stopwatch.
 
-    Deliver some warm-up messages first, because a node connects only when it has something to send.
+    The caller must send some warm-up messages first, because nodes connect only on demand. Raises ``WrongTransport`` if
+    the traffic inside the ``with`` block uses another transport.
     """
     await _wait_for_transport(network, transport, timeout_s)
     before, connections = network.statistics(), _tcp_connections(network)
@@ -292,7 +294,7 @@ async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, 
 
 @side
 async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Broadcast warm-up messages until every subscriber has received one, and then the measured messages."""
+    """Broadcast warm-up messages until the parent process says to start. Then broadcast the measured messages."""
     agent = await network.register_agent(LISTENING)
     announce(network, channel)
     go = asyncio.ensure_future(channel.wait_async())
@@ -314,7 +316,7 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 @side
 async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Count the broadcasts of a fan-out."""
+    """Count the broadcasts that this process receives, and report the count to the parent process."""
     tally = Tally(channel, job)
     await network.register_agent(CONNECTING + job.number, handler=tally.handle)
     await tally.report()

@@ -46,8 +46,8 @@ LOOP_TIMEOUT_S: Final = 5.0
 JOBS_TIMEOUT_S: Final = 2.0
 # Job metrics are exported for at most this many functions.
 MAX_FUNCTIONS: Final = 200
-# Counters with one of these prefixes share a metric, and the rest of their name becomes a label value. Each prefix maps
-# to (metric name, label name, help text).
+# This maps a prefix of counter names to (metric name, label name, help text). For example, the counter
+# ``lost_too_large`` is exported as ``zmesh_messages_lost`` with the label ``cause="too_large"``.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
@@ -68,7 +68,7 @@ GAUGES: Final[Mapping[str, str]] = {
     "durable_inbox_bytes": "Incoming durable messages queued for handlers.",
     "audit_unsigned_s": "Age of the node's oldest entry in the audit log that no other node has countersigned.",
 }
-# This maps fields of ``Statistics`` to the label ``cause`` of ``zmesh_refusals_total``.
+# This maps each ``Statistics`` field to its value for the ``cause`` label in the metric ``zmesh_refusals_total``.
 REFUSALS: Final[Mapping[str, str]] = {
     "refused_by_policy": "policy",
     "refused_if_enforced": "observed_policy",
@@ -82,7 +82,7 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
 # A machine's certificate appears in the metrics only if it expires within this time.
 EXPIRING_MS: Final = 60 * 86_400_000
 MAX_EXPIRING: Final = 20
-# The list of expiring certificates is cached for this long, because reading it verifies a signature for each machine.
+# The list of expiring certificates is cached for this long. Building the list costs one signature check per machine.
 INVENTORY_CACHE_MS: Final = 60_000
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
@@ -104,9 +104,9 @@ async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
 
 
 def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
-    """Return the metrics of the node and the program in Prometheus's format, together with the media type.
+    """Return ``(body, media type)`` for the response to a Prometheus scrape.
 
-    ``accept`` is the request's Accept header.
+    ``accept`` is the request's Accept header, and ``jobs`` is the result of ``counted_jobs``.
     """
     registry = CollectorRegistry()
     registry.register(_Scrape(_metrics(network, jobs)))
@@ -216,7 +216,7 @@ def _about(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
 
 
 def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
-    """Yield a metric for each counter of ``Statistics``. New fields of ``Counters`` are included automatically."""
+    """Yield metrics for the fields of ``statistics`` that are listed in ``COUNTERS``."""
     families = {
         prefix: CounterMetricFamily(name, text, labels=[*node, label])
         for prefix, (name, label, text) in FAMILIES.items()

@@ -121,7 +121,7 @@ from zmesh.security.rulings_file import Rulings
 logger = logging.getLogger("zmesh")
 
 RENEW_AHEAD_MS = 30 * DAY_MS
-"""This long before a machine's certificate expires, zmesh starts to warn, and lets the machine enrol again."""
+"""How long before its certificate expires a machine may enrol again. Expiry warnings start at the same time."""
 # A client's certificate is valid for this long. Most commands need only seconds, but a long lifetime tolerates clock
 # skew between machines.
 CLIENT_LIFE_MS = 2 * DAY_MS
@@ -130,15 +130,17 @@ SERIAL_BYTES = 7
 GUARD = ".lock"
 # Wait at most this long for the ``GUARD`` lock file. A process holds it for only milliseconds, unless it is suspended.
 GUARD_TIMEOUT_S = 10.0
-# A node's incarnation is normally its start time in ms. If the clock was set back, the node adds this step to its last
-# incarnation instead. Session numbers count up from the incarnation, so the step must be large to avoid reusing them.
+# A node's incarnation is normally its start time in ms. If the clock was set back, the new incarnation is the previous
+# one plus this step. The step is large because each run numbers its sessions upward from its incarnation. A small step
+# could make the new run reuse session numbers of the previous run.
 CLOCK_SET_BACK_MS = 1_000_000
 MAX_INCARNATION_DIGITS = 19
 
 MACHINE = "machine"
 # This file names the machine on which the root CA key was restored.
 RESTORED_ON = "restored"
-# The CA records which node created the Raft store. A restored CA that does not know the name records this placeholder.
+# The CA stores the name of the node that created the Raft store. If that name was lost, ``restore_authority`` stores
+# this placeholder instead.
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
@@ -154,7 +156,7 @@ class Keystore:
     Call ``found`` to create a new mesh, or ``save_enrolled`` after joining an existing mesh. Each starting node then
     calls ``claim`` to get its own name, keys and certificate.
 
-    Several processes may use the directory at once. The directory's name need not match the mesh's name.
+    Several processes may use the directory at once. ``mesh`` is a local name, which may differ between machines.
 
     The methods do blocking disk I/O. They raise ``KeystoreError`` if a file is missing, damaged, owned by another user
     or accessible to other users.
@@ -188,14 +190,15 @@ class Keystore:
         return self._rulings
 
     def policy(self) -> bytes:
-        """The text of the policy in force, as far as this machine knows; empty if everything is allowed."""
+        """Return the text of the latest policy that this machine knows. An empty result means no restrictions."""
         policy = self.rulings().policy
         return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
         """Load a new, uncached copy of the CA's signed decisions.
 
-        A running node needs its own copy in order to detect changes to the rulings file.
+        ``Rulings.refresh`` reports each new ruling only once. A caller that must see every new ruling therefore needs
+        its own copy.
         """
         authority_public = self._mesh().authority_public
         return Rulings(mesh_id_of(authority_public), authority_public, self._directory / "rulings.msgpack")
@@ -214,7 +217,7 @@ class Keystore:
         return mesh_id_of(self._mesh().authority_public)
 
     def ensure(self, now_ms: int) -> bool:
-        """Create the mesh if it is missing, and return whether this call did. Concurrent calls are safe."""
+        """Create the mesh if it is missing. Returns True if this call created it. Concurrent calls are safe."""
         if self.exists():
             return False
         seed = new_signing_seed()
@@ -273,8 +276,8 @@ class Keystore:
             raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
-            # The last serial number that the previous CA issued is unknown. Continue from the time in ms, which is
-            # larger, so that no serial number is reused.
+            # Serial numbers must not be reused, but the previous CA's counter is lost. Restart the counter at the
+            # current time in ms, which exceeds any value that the old counter could have reached.
             records.next_serial = max(records.next_serial, now_ms)
             records.certificates = self._known_certificates() | records.certificates
             if new_strong_store and records.strong_founder == FIRST_MACHINE:
@@ -300,8 +303,8 @@ class Keystore:
     def administration(self) -> Administration:
         """Return the API for CA operations, such as revocation. Raises ``KeystoreError`` on a non-CA machine."""
         authority = self.authority()
-        # Give ``Administration`` its own copy of the rulings. If it modified the cached ``self.rulings()`` and then
-        # failed to save, the cache would contain an unsaved ruling.
+        # Use ``inventory.rulings``, which is a fresh copy, rather than the cached ``self.rulings()``. Otherwise, a
+        # failed save would leave an unsaved ruling in the cache.
         inventory = self.inventory()
         return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
@@ -334,7 +337,10 @@ class Keystore:
         return tuple(names) if all(map(NAME_PATTERN.fullmatch, names)) else ()
 
     def remember_voters(self, voters: Sequence[str]) -> None:
-        """Store the Raft voters' names, for error messages when no voter is reachable. Raises ``KeystoreError``."""
+        """Store the names of the Raft voters. Raises ``KeystoreError``.
+
+        Error messages can then name the voters even while none of them is reachable.
+        """
         write_private(self._directory / VOTERS, "".join(f"{name}\n" for name in voters).encode())
 
     def claim(self, node_id: str | None, *, client: bool, now_ms: int) -> IdentityLock:
@@ -383,7 +389,10 @@ class Keystore:
         return name
 
     def is_disk_full(self) -> bool:
-        """Return whether the disk is full. If it is not, reserve space so that nodes can start on a full disk later."""
+        """Return whether the disk is full.
+
+        If there is room, this method also reserves some space. Nodes use that space to start if the disk fills up.
+        """
         # Ignore a missing directory here. The next write will report that error.
         with suppress(OSError):
             if spare_bytes(self._directory) < HEADROOM_BYTES:
@@ -392,12 +401,13 @@ class Keystore:
         return False
 
     def renew(self, identity: Identity, *, client: bool, now_ms: int) -> Identity:
-        """Renew a running node's certificate if renewal is due and possible, and return the current identity.
+        """Renew a running node's certificate. Returns the new identity, or ``identity`` if nothing was renewed.
 
         Renewal is due after half of the certificate's lifetime, or when the machine's certificate has changed.
 
-        This method extends the machine's certificate only if the machine has the root CA key. Other machines must ask a
-        CA, and pass the result to ``save_renewed`` or ``save_enrolled``.
+        A node's certificate cannot outlast its machine's certificate. If this machine has the root CA key, this method
+        renews both. Any other machine must get its new certificate from a CA, and store it with ``save_renewed`` or
+        ``save_enrolled``.
         """
         not_before_ms, not_after_ms = identity.period_ms
         is_half_spent = not_after_ms - now_ms <= (not_after_ms - not_before_ms) // 2
@@ -414,7 +424,7 @@ class Keystore:
         return renewed if is_better or is_outdated else identity
 
     def _is_outdated(self, identity: Identity) -> bool:
-        """Whether the identity's chain lacks the newest certificate that the CA has issued for this machine."""
+        """Whether this machine has received a new certificate since ``identity`` was issued."""
         machine = self._nodes.load(identity.node_id.partition("/")[0])
         if machine is None:
             return False
@@ -422,9 +432,9 @@ class Keystore:
         return decode_chain(identity.certificate)[-len(newest) :] != newest
 
     def whom_to_ask(self, addresses: Sequence[str]) -> Invitation:
-        """Return an ``Invitation`` that holds the connection details of the CAs at ``addresses``.
+        """Return the details that this machine needs to send requests to the CAs at ``addresses``.
 
-        Use it to send requests to those CAs. It contains no secret, because this machine is already a member.
+        The details have the form of an ``Invitation``. Its secret is empty, because this machine is already a member.
         """
         mesh = self._mesh()
         return Invitation(
@@ -445,14 +455,14 @@ class Keystore:
         return AuthorityPart.SHARE if self._issuer(self._mesh()).delegation() is not None else AuthorityPart.NONE
 
     def to_renew(self, node_id: str, now_ms: int, *, is_founder_there: bool) -> StoredNode | None:
-        """Return this machine's keys and certificate if a CA should renew the certificate now, or else None.
+        """Return this machine's keys and certificate if it is time to ask a CA for renewal. Otherwise, return None.
 
         ``is_founder_there`` says whether the root CA is reachable. Renewal is due in three cases:
 
         - Half of the certificate's lifetime has passed.
-        - The machine's roles have changed. Older zmesh versions read the roles from the certificate.
-        - A delegated CA issued the certificate, and the root CA is reachable. A certificate from the root CA does not
-          depend on the delegation, and older zmesh versions accept it.
+        - The certificate lists outdated roles. Peers that run older zmesh versions would keep using those roles.
+        - The certificate is from a delegated CA, and the root CA is now reachable. A certificate from the root CA is
+          preferable: it stays valid if the delegated CA is revoked, and older zmesh versions accept it.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
         if machine is None or self.has_authority():
@@ -474,17 +484,17 @@ class Keystore:
             self._nodes.save(renewed)
 
     def running(self) -> list[RunningNode]:
-        """The running nodes of this home directory, sorted by name."""
+        """Return the local nodes that are running, sorted by name."""
         self._mesh()
         return self._nodes.running()
 
     def _running_at_once(self) -> list[RunningNode]:
-        """List the running nodes without waiting for a lock, for use on an event loop. May include crashed nodes."""
+        """Like ``running``, but never waits for a lock. The result may include nodes that have crashed."""
         self._mesh()
         return self._nodes.running_at_once()
 
     def names(self) -> list[str]:
-        """All nodes of this home directory, running or not, sorted by name."""
+        """Return the sorted names of all local nodes, whether or not they are running."""
         self._mesh()
         return self._nodes.names()
 
@@ -507,22 +517,29 @@ class Keystore:
         return found
 
     def issue_web_certificate(self, node_id: str, hosts: Sequence[str]) -> Path:
-        """Write a new certificate and its key for the gateway of a node. Returns the file. See ``WebAuthority``."""
+        """Issue an HTTPS certificate for a node's gateway. Returns the path of a file with the certificate and key.
+
+        The certificate covers only the local names and addresses among ``hosts``. See ``WebAuthority``.
+        """
         path = self._nodes.path(node_id) / "https.pem"
         write_private(path, self.authority().web_authority().issue(filter(is_local, hosts)))
         return path
 
     def journals(self) -> dict[str, Path]:
-        """The existing files of durable messages, by node name."""
+        """Map each node's name to the file that stores its durable messages. Nodes without such a file are omitted."""
         paths = {name: self._nodes.path(name) / JOURNAL for name in self.names()}
         return {name: path for name, path in paths.items() if is_there(path)}
 
     def audit(self) -> AuditFiles:
-        """The audit log of this machine. The files may not exist yet."""
+        """Return the files of this machine's audit log, whether or not they exist yet."""
         return AuditFiles(self._directory)
 
     def check_audit(self, remembered: Iterable[Checkpoint] = ()) -> AuditVerdict:
-        """Verify the whole audit log, and compare it with the ``remembered`` checkpoints that other nodes signed."""
+        """Verify the whole audit log.
+
+        ``remembered`` holds checkpoints: signed statements by other nodes about where this log ended at an earlier
+        time. The log must agree with these checkpoints.
+        """
         authority_public = self._mesh().authority_public
         return check_log(self.audit(), mesh_id_of(authority_public), authority_public, remembered)
 
@@ -557,10 +574,10 @@ class Keystore:
         return self.has_authority() and self.authority().names() <= set(self._nodes.names())
 
     def is_member_by(self, invitation: Invitation, now_ms: int) -> bool:
-        """Whether this machine is a member of the invitation's mesh already, with a certificate that has not expired.
+        """Whether this machine already belongs to the invitation's mesh, and has an unexpired certificate.
 
-        Call this before you redeem the invitation. It raises ``KeystoreError`` if the directory holds a different mesh
-        that cannot be replaced, because that mesh has other machines or running nodes.
+        Call this before you redeem the invitation, to find out early whether joining is possible. Raises
+        ``KeystoreError`` if the directory holds a different mesh that still has other machines or running nodes.
         """
         if not self.exists():
             return False
@@ -590,8 +607,9 @@ class Keystore:
     def save_enrolled(self, enrolled: Enrolment) -> None:
         """Store the keys and certificate from an enrolment, and make this mesh the machine's default mesh.
 
-        If the directory already holds another mesh, that old mesh is kept under a new name. Raises ``KeystoreError``
-        instead if the old mesh has other machines or running nodes.
+        If the directory already holds another mesh, that old mesh is moved to a different directory.
+
+        Raises ``KeystoreError`` if the old mesh is still in use, meaning that it has other machines or running nodes.
         """
         mesh = MeshFile(self._name, enrolled.authority_public, enrolled.gate_secret)
         node = StoredNode(enrolled.name, enrolled.keys, enrolled.certificate)
@@ -630,9 +648,10 @@ class Keystore:
         write_private(self._home / JOINED_LAST, self._name.encode())
 
     def _retire_forgotten_names(self, rulings: Rulings) -> None:
-        """Delete the keys for local names that were removed from the mesh, for example by ``zmesh forget``.
+        """Delete the keys of local nodes that were removed from the mesh, for example by ``zmesh forget``.
 
-        Another machine may have taken such a name, and two Raft replicas must never share a name. Data files are kept.
+        These nodes must not start again, because another machine may now use their names. Duplicate names would break
+        Raft. The nodes' data files are kept.
         """
         with self._nodes.guard():
             names = self._nodes.names()
@@ -669,7 +688,7 @@ class Keystore:
         return NodeIssuer(mesh, self._nodes, authority, self.rulings(), self._stored_machine_name() or restored_on)
 
     def _check_replaceable(self, mine: MeshFile, other: bytes) -> None:
-        """Raise ``KeystoreError`` if the present mesh has other members, or running nodes."""
+        """Raise ``KeystoreError`` if the stored mesh, ``mine``, has other machines or running nodes."""
         if not self.is_alone():
             raise KeystoreError(
                 f"{self._directory} contains a different mesh ({mesh_id_of(mine.authority_public)[:8]}...) than the "
@@ -709,7 +728,7 @@ class Keystore:
 
 @exported_from("zmesh.security")
 class RunningNode(Struct, frozen=True):
-    """A node of this home directory that is running now."""
+    """A node that is running on this machine, as listed by ``Keystore.running``."""
 
     node_id: str
     """The node's name."""
@@ -720,7 +739,7 @@ class RunningNode(Struct, frozen=True):
     relays: tuple[str, ...] = ()
     """The relays that forward traffic to the node, for peers that cannot connect directly."""
     no_way: str = ""
-    """Normally empty. If connections to a peer work in only one direction, this explains why and how to fix it."""
+    """Advice for the user if this node and a peer can connect in only one direction. Otherwise, an empty string."""
 
 
 @exported_from("zmesh.security")
@@ -734,7 +753,7 @@ class StateFiles(NamedTuple):
 
     @classmethod
     def of(cls, directory: Path) -> StateFiles:
-        """The files in a node's directory."""
+        """Return the paths of the state files in a node's ``directory``."""
         return cls(directory / "state.sqlite", directory / "strong.sqlite")
 
 
@@ -761,18 +780,18 @@ class IdentityLock:
 
     @property
     def journal(self) -> Path | None:
-        """The file of the node's durable messages; None for a client, which has none."""
+        """The path of the file that stores the node's durable messages, or None for a client."""
         return self._directory / JOURNAL if self._directory is not None else None
 
     @property
     def state(self) -> StateFiles | None:
-        """The files with the node's shared state; None for a client."""
+        """The paths of the files that store the node's shared state, or None for a client."""
         return StateFiles.of(self._directory) if self._directory is not None else None
 
     def remembered(self) -> tuple[str, ...]:
-        """The stored addresses of members, as "tcp://HOST:PORT". A client has none.
+        """Return the peer addresses that ``remember`` has stored, as "tcp://HOST:PORT".
 
-        Raises ``KeystoreError``.
+        The result is empty for a client. Raises ``KeystoreError``.
         """
         return read_addresses(self._directory / ADDRESSES) if self._directory is not None else ()
 
@@ -784,7 +803,7 @@ class IdentityLock:
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         """Write the node's pid and addresses to a file, so that other local programs can find the node.
 
-        ``RunningNode`` describes the arguments. Does nothing for a client. Raises ``KeystoreError``.
+        For the arguments, see the fields of ``RunningNode``. Does nothing for a client. Raises ``KeystoreError``.
         """
         if self._directory is not None:
             content = {"node_id": self.identity.node_id, "pid": os.getpid(), "addresses": list(addresses)}
@@ -826,7 +845,7 @@ class IdentityLock:
                 lock.release()
 
 
-# This alias keeps the programs and pickles of the first release working.
+# ``Claim`` is the old name of ``IdentityLock``. Existing programs and pickles may still use it.
 Claim = IdentityLock
 
 
@@ -845,7 +864,7 @@ def read_addresses(path: Path) -> tuple[str, ...]:
 
 
 def next_incarnation(now_ms: int, last: int) -> int:
-    """The incarnation after ``last``: the current time, unless the clock was set back."""
+    """Return an incarnation greater than ``last``. It is normally the current time, ``now_ms``."""
     return now_ms if now_ms > last else last + CLOCK_SET_BACK_MS
 
 
@@ -864,7 +883,7 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
     """The node's encoded certificate chain."""
 
     def identity(self, mesh: MeshFile) -> Identity:
-        """Internal. The node's identity in this mesh."""
+        """Internal. Build an ``Identity`` from the node's keys and the details of ``mesh``."""
         return Identity(
             node_id=self.name,
             mesh=mesh.name,
@@ -879,13 +898,14 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
         )
 
 
-# If more than this many nodes are running, their list is cached. The cache lasts ``CACHE_PER_NODE_S`` per node.
+# The list of running nodes is cached if it has more than ``CACHE_ABOVE_NODES`` entries. The cache's lifetime is
+# ``CACHE_PER_NODE_S`` multiplied by the number of nodes.
 CACHE_ABOVE_NODES = 8
 CACHE_PER_NODE_S = 0.1
 
 
 class NodeStore:
-    """The directory ``HOME/MESH/nodes``. Its methods block on the disk and raise ``KeystoreError``."""
+    """Manages the files in ``HOME/MESH/nodes``. The methods do blocking I/O, and can raise ``KeystoreError``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -896,8 +916,8 @@ class NodeStore:
     def guard(self) -> Iterator[None]:
         """Lock the whole directory, so that only one process at a time takes or tests the nodes' lock files.
 
-        ``running`` tests a node's lock by briefly acquiring it. A node that started at that moment would wrongly
-        conclude that its name is in use.
+        ``running`` tests a node's lock by briefly acquiring it. Without this guard, a starting node could find its lock
+        held by such a test, and wrongly conclude that its name is in use.
         """
         make_directory(self._directory)
         lock = FileLock(self._directory / GUARD)
@@ -909,7 +929,7 @@ class NodeStore:
 
     def path(self, name: str) -> Path:
         """A node's directory."""
-        # ``desk/2`` is stored as ``desk+2``, to keep it out of the directory of ``desk``. No name contains a plus.
+        # Store ``desk/2`` as ``desk+2``, because a slash would create a subdirectory. Node names never contain "+".
         return self._directory / name.replace("/", "+")
 
     def names(self) -> list[str]:
@@ -922,7 +942,7 @@ class NodeStore:
         )
 
     def load(self, name: str) -> StoredNode | None:
-        """The stored node, or None if there is none with this name."""
+        """Load the keys and certificate of the node ``name``, or return None if there is no such node."""
         path = self.path(name) / "identity.msgpack"
         stored = load(path, IdentityFile)
         if stored is None:
@@ -981,10 +1001,11 @@ class NodeStore:
             return self._announced(filter(self._is_locked, self.names()))
 
     def running_at_once(self) -> list[RunningNode]:
-        """List the running nodes without waiting for a lock.
+        """List the running nodes without waiting for the directory lock, ``guard()``.
 
-        If another process holds ``guard()``, the result may include crashed nodes. With many nodes, the result is
-        cached briefly. Without the cache, every node would keep reading the files of every other node.
+        Detecting crashed nodes requires that lock. If the lock is busy, the result may therefore include crashed nodes.
+
+        When many nodes are running, the result is cached briefly to reduce disk reads.
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
@@ -1017,7 +1038,7 @@ class NodeStore:
 
 @exported_from("zmesh.security")
 def default_node_name() -> str:
-    """This machine's host name without its domain, changed into a legal node name."""
+    """Return this machine's host name without the domain, converted to a valid node name."""
     name = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname().partition(".")[0]).lstrip("._-")
     return name[:MAX_NAME_LENGTH] or "node"
 
@@ -1067,7 +1088,7 @@ class NodeIssuer:
         return None
 
     def is_revoked(self, node: StoredNode) -> bool:
-        """Whether the authority has revoked these keys."""
+        """Whether the CA has revoked the keys of ``node``."""
         return bool(self._verifier.revocation_of(node.certificate))
 
     def lock_node(self, node_id: str | None, now_ms: int) -> tuple[StoredNode, FileLock]:
@@ -1088,7 +1109,7 @@ class NodeIssuer:
         raise self._in_use(node_id)
 
     def new_client(self, node_id: str | None, now_ms: int) -> StoredNode:
-        """Create a short-lived client identity, certified by the node ``node_id`` or by this machine's first node."""
+        """Create a short-lived client identity. ``node_id``, if given, selects the node that signs the certificate."""
         issuer = self._client_issuer(node_id, now_ms)
         name = f"{issuer.name}/cli-{os.urandom(4).hex()}"
         keys = NodeKeys.generate()
@@ -1103,7 +1124,7 @@ class NodeIssuer:
         return StoredNode(node.name, node.keys, certificate)
 
     def own_names(self) -> list[str]:
-        """Return the local node names that a CA has certified directly. ``self.machine`` is sorted first."""
+        """Return the stored top-level names (``desk``, but not ``desk/2``). ``self.machine`` is sorted first."""
         names = [name for name in self._nodes.names() if "/" not in name]
         return sorted(names, key=lambda name: (name != self.machine, name))
 
@@ -1117,7 +1138,7 @@ class NodeIssuer:
         return any(self._is_valid(name, at_ms) for name in self.own_names())
 
     def _candidates(self, node_id: str | None, now_ms: int) -> Iterator[str]:
-        """The names that a starting node tries, in order."""
+        """Yield the names that a starting node should try, in order."""
         if node_id is not None:
             if not NAME_PATTERN.fullmatch(node_id):
                 raise KeystoreError(f"invalid node name {node_id!r}: use 1-63 letters, digits, '.', '_' or '-'")
@@ -1133,8 +1154,8 @@ class NodeIssuer:
         """Yield the names that a starting node should try if this machine has the root CA key."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            # The user explicitly gave a node the name ``own[0]``, so keep that name free for that node. Other nodes get
-            # the name with a suffix: ``/2``, ``/3`` and so on.
+            # No stored node has a default name, so the user must have chosen the name ``own[0]``. Leave that name free,
+            # and offer only ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])
             return
         names = numbered(self.machine)
@@ -1145,14 +1166,15 @@ class NodeIssuer:
             # under that name, or another machine owns it.
             if first in own:
                 # Older zmesh versions named additional nodes ``desk-2`` instead of ``desk/2``. Reuse any such stored
-                # names, so that those nodes keep their data. The length check only avoids a slow search.
+                # names, so that those nodes keep their data. Skip this slow search if ``first`` is the only stored
+                # name.
                 if len(own) > 1:
                     yield from (name for name in names if name in own)
                 yield from _names_below(first)
                 return
 
     def _enrolled_names(self, now_ms: int) -> list[str]:
-        """Return this machine's names that have a valid certificate. If there are none, return all its names."""
+        """Return the names from ``own_names()`` that have a valid certificate. If none has one, return them all."""
         names = self.own_names()
         if not names:
             raise KeystoreError(
@@ -1175,7 +1197,7 @@ class NodeIssuer:
         )
 
     def _client_issuer(self, node_id: str | None, now_ms: int) -> StoredNode:
-        """The node whose key signs a new client's certificate."""
+        """Return the node whose key should sign a new client's certificate."""
         if node_id is not None:
             return self._certified(node_id.partition("/")[0], now_ms)
         if self._authority is None or self.own_names():
@@ -1242,7 +1264,7 @@ class NodeIssuer:
         return encode_chain([sign(certificate, issuer.keys.signing_seed), *above])
 
     def check_valid(self, node: StoredNode, now_ms: int) -> None:
-        """Raise ``KeystoreError`` unless the node may start with its certificate."""
+        """Raise ``KeystoreError`` if the node's certificate is invalid. A revoked certificate is accepted."""
         try:
             verified = self._verifier.verify(node.certificate, now_ms, node.keys.curve_public)
         except CertificateRefused as refusal:

@@ -30,14 +30,14 @@ T = TypeVar("T")
 # This many bytes can be queued for an observer before messages are skipped. A larger queue would add latency on a slow
 # link.
 QUEUE_BYTES: Final = 8 * 1024 * 1024
-# This overhead is added to the size of each queued message, which limits a queue to about 30,000 messages.
+# Each queued message counts as this many extra bytes. So even with tiny messages, a queue holds only about 30,000.
 MESSAGE_BYTES: Final = 256
 # A publisher sends this many bytes to an observer before it waits for an acknowledgement.
 WINDOW_BYTES: Final = 128 * 1024
 # These are the maximum send rates for each observer. They limit the CPU load on the publishing node.
 MAX_MESSAGES_PER_S: Final = 5000
 MAX_BYTES_PER_S: Final = 20_000_000
-# These limits bound the memory that peers and programs can make a publisher use.
+# To bound its memory use, a publisher limits the observers per peer, and the number of groups that it keeps track of.
 MAX_OBSERVERS_PER_NODE: Final = 100
 MAX_GROUPS: Final = 10_000
 RETRY_S: Final = 1.0
@@ -88,9 +88,9 @@ def queued_size(frame: ObservedFrame) -> int:
 
 
 def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
-    """Whether a node may subscribe to a group.
+    """Whether the policy allows the node ``node_id`` to subscribe to ``group``.
 
-    This reads the policy directly. The usual access check would record a refusal for every forbidden frame.
+    This function does not record denials. It runs for every frame, so it would record the same denial over and over.
     """
     access = runtime.access
     if access.is_suspended or access.must_wait(node_id):
@@ -99,14 +99,14 @@ def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
 
 
 class ObserverFeed:
-    """Sends published frames to one observer, as fast as its link and the rate limits allow, and skips the rest."""
+    """Sends published frames to one observer. Drops frames if they are published faster than they can be sent."""
 
     def __init__(
         self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, node_id: str, request: ObserveRequest
     ) -> None:
         self.node_id = node_id
         self.request = request
-        # This task runs while frames are waiting.
+        # This task sends the queued frames. It is None while there is nothing to send.
         self.sending: asyncio.Task[None] | None = None
         self._runtime = runtime
         self._links = links
@@ -161,7 +161,10 @@ class ObserverFeed:
         return len(frame.data) + len(frame.body) <= INLINE_BYTES or self.node_id == self._runtime.node_id
 
     def _admit(self, frame: ObservedFrame) -> bool:
-        """Count a frame against the send window and the rate limits. Returns whether the policy allows sending it."""
+        """Return whether the access policy allows the observer to receive ``frame``.
+
+        Even a forbidden frame is counted against the send window and the rate limits.
+        """
         size = queued_size(frame)
         cost_s = max(frame.count / MAX_MESSAGES_PER_S, size / MAX_BYTES_PER_S)
         self._unconfirmed_bytes += size
@@ -223,7 +226,7 @@ class ObserverFeeds:
         self._matching: dict[str, list[ObserverFeed]] = {}
 
     def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
-        """Add or remove an observer. Returns its ``ObserverFeed`` if the observer is new."""
+        """Add an observer, or remove it if ``request.groups`` is empty. Returns the feed only if it is new."""
         key = node_id, request.observer
         if not request.groups:
             self._remove([key])
@@ -252,7 +255,10 @@ class ObserverFeeds:
         return [feed.node_id for feed in self._feeds_of(group) if may_observe(self._runtime, feed.node_id, group)]
 
     def offer(self, group: str, first: int, messages: int, data: bytes | LargeFrame) -> None:
-        """Pass an encoded frame to the observers of its group."""
+        """Pass the encoded frame ``data`` to the observers of ``group``.
+
+        ``first`` is the sequence number of the frame's first message, and ``messages`` is the frame's message count.
+        """
         for feed in self._feeds_of(group):
             if feed.node_id not in self._away:
                 content = (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")

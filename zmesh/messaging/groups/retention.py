@@ -34,7 +34,7 @@ class Retention(Struct, frozen=True, kw_only=True):
     last: int = 1
     """How many messages are retained for each key."""
     limit_bytes: int = 4 * 1024 * 1024
-    """The maximum size of each group's retained messages. A message counts as its payload and key plus 200 bytes."""
+    """The maximum total size of a group's retained messages: payloads, keys, and 200 bytes of overhead per message."""
     max_keys: int = 10_000
     """The maximum number of keys in each group."""
 
@@ -52,8 +52,8 @@ class Retention(Struct, frozen=True, kw_only=True):
 class RetentionRules(Generic[T]):
     """Maps group names and wildcard patterns to retention settings. If several rules match a group, the newest wins.
 
-    Declaring None turns retention off. Usually that just deletes the rule. But None is stored as a rule if it makes an
-    exception to an earlier pattern, such as excluding ``sensors.camera`` from ``sensors.*``.
+    A rule with the value None turns retention off. For example, None for ``sensors.camera`` excludes that group from an
+    earlier rule for ``sensors.*``.
     """
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class RetentionRules(Generic[T]):
 
 
 def _covers(wide: list[str], narrow: list[str]) -> bool:
-    """Whether the first pattern matches every name that the second does."""
+    """Whether the pattern ``wide`` matches every name that the pattern ``narrow`` matches."""
     for ours, theirs in zip(wide, narrow, strict=False):
         if ours == REST:
             return True
