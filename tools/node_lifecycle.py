@@ -1,8 +1,8 @@
-"""Startup and shutdown of the user's code in ``zmesh-node``, with or without worker processes.
+"""Runs the user's startup and shutdown code in ``zmesh-node``, with or without worker processes.
 
-At startup, the node enters the lifespans, calls ``start()`` on the served objects, and only then announces its agents.
-At shutdown, it lets running work finish, calls ``stop()``, and exits the lifespans. The node is a member of the mesh
-for all of that time.
+At startup, the node enters the user's ``@zmesh.lifespan`` context managers, and calls each agent's ``start()`` hook.
+Only then does it announce its agents. At shutdown, the node lets running work finish, calls the ``stop()`` hooks, and
+exits the context managers. The node stays connected to the mesh throughout.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ async def running(
 ) -> AsyncIterator[list[Agent]]:
     """Run the startup code, serve the agents, and run the shutdown code at the end.
 
-    If ``stop`` is set first, the startup is cancelled, and nothing is served. Raises ``ConfigurationError``.
+    Setting ``stop`` during startup cancels the startup, and nothing is served. Raises ``ConfigurationError`` if the
+    startup fails.
     """
     async with contextlib.AsyncExitStack() as stack:
         with starting():
@@ -82,8 +83,8 @@ async def _start(
     for lifespan in application.lifespans:
         await stack.enter_async_context(_lifespan_running(lifespan, network, stop))
 
-    # A ``start`` hook can take its agent as an argument, so register those agents early. They stay hidden from other
-    # nodes until all startup code has finished.
+    # Register an agent before calling its ``start`` hook, because the hook can take the agent as an argument. The agent
+    # stays hidden from other nodes until all startup code has finished.
     started: dict[int, Agent] = {}
     for position, definition in enumerate(application.definitions):
         if definition.start is not None:
@@ -95,7 +96,7 @@ async def _start(
         if definition.start is not None:
             await _call_start(definition, definition.start, started[position])
 
-    # The watchdog does not cover startup and shutdown code, which may block, for example to load a model.
+    # Start watching for hangs only now. Startup and shutdown code is allowed to block, for example to load a model.
     if watchdog is not None:
         stack.enter_context(watchdog.watching())
     agents = [
@@ -110,7 +111,7 @@ async def _start(
 async def register(
     network: AgentNetwork, definition: AgentDefinition, before: Callable[[int], None] | None = None
 ) -> Agent:
-    """Register an agent. Raises ``ConfigurationError``.
+    """Register the agent that ``definition`` describes. Raises ``ConfigurationError`` if the definition is invalid.
 
     The callback ``before`` receives the agent's id just before the registration.
     """
@@ -139,7 +140,7 @@ async def register(
 
 
 def served_names(agents: Sequence[Agent]) -> list[str]:
-    """Return the names under which the agents can be called: their capabilities, or a label if they have none."""
+    """Return the agents' capabilities, for display. An agent without capabilities gets a label such as "agent 7"."""
     names = (name for agent in agents for name in agent.capabilities or [_label(agent)])
     return list(dict.fromkeys(names))
 
@@ -198,10 +199,10 @@ async def _wait_for_shutdown(task: asyncio.Task[None], what: str) -> None:
 
 @contextlib.asynccontextmanager
 async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: StopRequest) -> AsyncIterator[None]:
-    """Run a lifespan in a task of its own, because a task group must be entered and left in one task.
+    """Keep the user's ``lifespan`` context manager open for the duration of the block.
 
-    If the lifespan fails while the node is serving, for example because a task in its group has raised, the node stops
-    with ``NetworkError``.
+    The lifespan runs in a dedicated task. It may contain a task group, which must be entered and exited by the same
+    task. If the lifespan fails while the node is serving, the node stops with ``NetworkError``.
     """
     name = f"{lifespan.__module__}.{lifespan.__name__}()"
     started: asyncio.Future[None] = asyncio.get_running_loop().create_future()

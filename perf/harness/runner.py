@@ -7,7 +7,7 @@
 - A *role* is the function that a side executes, and a ``Job`` holds its parameters.
 
 The script starts each side by running itself with the hidden option ``--role JOB``, or by forking (see ``forking``).
-They communicate over pipes, so the network carries only the measured messages. All processes of a machine share
+The script controls the sides over pipes, so the network carries only the measured messages. All local processes share
 ``time.monotonic_ns``, so a sender's timestamp can be subtracted from a receiver's.
 """
 
@@ -49,10 +49,11 @@ ROLE_FLAG = "--role"
 Values = Mapping[str, float | str]
 T = TypeVar("T")
 
-# These are the transports that a run can use. UNIX includes shared memory.
+# These are the transports that a benchmark can use. With UNIX, large payloads may go through shared memory.
 UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
 ENCRYPTED: Final = (TLS, CURVE)
-TRANSPORTS: Final = (UNIX, TLS, CURVE)  # zmesh has no unencrypted TCP.
+# These are the transports that zmesh supports. It has no unencrypted TCP.
+TRANSPORTS: Final = (UNIX, TLS, CURVE)
 
 
 class SideFailed(Exception):
@@ -70,7 +71,8 @@ class Job:
     warmup: int  # messages or requests before the clock starts
     in_flight: int = 1  # requests open at a time
     subscribers: int = 0
-    rules: int = 0  # size of the access policy, or 0 for no policy
+    # This is the number of rules in the access policy, or 0 for no policy.
+    rules: int = 0
     number: int = 0  # the index among the processes with the same ``role``
     # This selects the workload, if the process can run more than one.
     pattern: str = ""
@@ -108,7 +110,7 @@ class Job:
         return [each + (index < rest) for index in range(self.in_flight)]
 
     def towards(self, peer: Values) -> Job:
-        """Return a copy that connects to the address in the peer's report."""
+        """Return a copy of these parameters with the address and server key from ``peer``."""
         return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
 
 
@@ -165,7 +167,8 @@ class _ForkedSide:
         _script_ends.update((self.stdin, self.stdout))
 
         def play() -> None:
-            # Close the inherited copies of the script's pipes. While a copy is open, the pipe's reader gets no EOF.
+            # The fork has inherited the parent's ends of all pipes. Close them, or no child would ever get EOF on
+            # stdin.
             for pipe in _script_ends:
                 pipe.close()
             signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -257,7 +260,7 @@ class Process:
         return values
 
     def tell(self, command: str = "go") -> None:
-        """Send a command to the child process. By default, it lets a waiting child process continue."""
+        """Send a command to the child process. The default command tells a waiting child to continue."""
         assert self._child.stdin is not None
         try:
             self._child.stdin.write(f"{command}\n".encode())
@@ -307,7 +310,7 @@ class Stopwatch:
         self._thread_started_ns = time.thread_time_ns()
 
     def values(self) -> dict[str, float]:
-        """Return the CPU time used by the process and by the calling thread. ``cpu_percent`` is 100 for one core."""
+        """Return the CPU usage so far. A ``cpu_percent`` of 100 means one fully busy core."""
         cpu_ns = time.process_time_ns() - self._cpu_started_ns
         thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
         percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
@@ -315,7 +318,7 @@ class Stopwatch:
 
 
 def run_script(main: Callable[[list[str]], int]) -> NoReturn:
-    """Run a script's ``main`` and exit. Print no traceback for a failed child process, which prints its own."""
+    """Run a script's ``main`` and exit. If a child process fails, exit with a one-line error instead of a traceback."""
     try:
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
@@ -325,7 +328,7 @@ def run_script(main: Callable[[list[str]], int]) -> NoReturn:
 
 
 def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
-    """If ``argv`` starts with ``--role``, run that role and return True. Otherwise, return False."""
+    """If this is a child process, started with ``--role``, run its function from ``roles`` and return True."""
     if argv[:1] != [ROLE_FLAG]:
         return False
     job = Job(**json.loads(argv[1]))
@@ -334,9 +337,9 @@ def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
 
 
 async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:
-    """Wait until ``done`` is set, or until ``progress()`` has not changed for ``STALL_S``.
+    """Wait until ``done`` is set, or until ``progress()`` has not changed for ``STALL_S`` seconds.
 
-    While the progress is 0, the other side may still be starting, so the timeout is ``START_S``.
+    While ``progress()`` is 0, the longer timeout ``START_S`` applies, because the other process may still be starting.
     """
     before = -1
     while not done.is_set() and progress() != before:
@@ -379,8 +382,8 @@ def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
 
 # -- results, as a table and as JSON -----------------------------------------------------------------------------------
 
-# The speed of a shared machine varies, so only results from the same round are comparable. Ratios are therefore
-# computed within each round, and the table shows their median.
+# A benchmark runs in rounds, and each round measures every system once. The machine's speed varies over time, so
+# systems are compared only within a round. The table shows the median of the per-round ratios.
 
 OURS = "zmesh"
 UNITS = {
@@ -501,7 +504,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """A system in one configuration. ``measure`` performs a complete run, including starting its processes."""
+    """A system to benchmark, in one configuration. Calling ``measure`` starts its processes and measures it once."""
 
     system: str
     variant: str
@@ -548,7 +551,7 @@ class Goal:
 
 
 class Results:
-    """Every run of every contender in every case, in the order measured."""
+    """Collects a benchmark's measurements, and reports them as tables or JSON."""
 
     def __init__(self, goals: Sequence[Goal], options: argparse.Namespace) -> None:
         self._goals = goals
@@ -587,7 +590,7 @@ class Results:
                 yield _row(contender.system, contender.variant, case, metric, values, UNITS[metric])
 
     def ratio_rows(self, case: str) -> Iterator[Row]:
-        """Yield the ratios of zmesh to each comparable baseline, computed within each round."""
+        """Yield rows that divide zmesh's results by those of each comparable system, run by run."""
         measured = self._runs[case]
         for ours in (contender for contender in measured if contender.system == OURS):
             for rival in (contender for contender in measured if contender.is_rival_of(ours)):

@@ -146,7 +146,7 @@ def with_field_info(annotation: Any, field: Any) -> Any:
 
 
 class _Resolver:
-    """Builds the type graph of one annotation. Classes are queued, so that deeply nested fields need no recursion."""
+    """Builds the type graph of one annotation. It resolves nested classes in a loop, to avoid the recursion limit."""
 
     def __init__(self, names: Names) -> None:
         self._root_names = names
@@ -315,8 +315,8 @@ class _Resolver:
             try:
                 kind = self._type(with_field_info(field.annotation, field), names)
             except NameError:
-                # A forward reference could not be resolved, so let pydantic validate this field. pydantic can also see
-                # the local names of the function that defined the model.
+                # zmesh cannot resolve a forward reference, so leave this field to pydantic. pydantic may still succeed,
+                # because it also searches the local scope in which the model was defined.
                 kind = Untyped(Any, graph.UNTYPED)
             if _has_before_validators(cls):
                 _mark_strict(kind, is_strict=False)
@@ -358,9 +358,10 @@ def _scalar(scalar: Scalar) -> Type:
 
 
 def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
-    """Mark the bool, int, float and str types in ``kind`` as strict, or unmark them if ``is_strict`` is false.
+    """Set or clear the ``STRICT`` trait on every bool, int, float and str within the type ``kind``.
 
-    pydantic validates MessagePack data in lax mode, so zmesh must check the types of strict values itself.
+    A strict value must not be coerced, for example from "1" to 1. zmesh enforces this itself, because it runs pydantic
+    in lax mode for MessagePack data.
     """
 
     def enters(each: Type) -> bool:
@@ -463,7 +464,7 @@ def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
 
 
 def _type_arguments(annotation: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """Yield a class and each of its bases, together with the values of their type variables."""
+    """Yield ``(class, {type variable: type})`` for the annotated class and for each of its bases."""
     cls = typing.get_origin(annotation) or annotation
     given = [_substituted(each, outer) for each in typing.get_args(annotation)]
     arguments = dict(zip(getattr(cls, "__parameters__", ()), given, strict=False))
@@ -496,7 +497,8 @@ def _spread_traits(root: Type) -> None:
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {each: [] for each in nodes}
     for each in nodes:
-        # This check also rejects a circular definition such as ``type A = A``: ``shapes`` then raises RecursionError.
+        # For a circular alias such as ``type A = A``, reading ``shapes`` raises RecursionError, which ``resolve``
+        # reports as an invalid type.
         if not each.shapes:
             raise TypeError(f"{name_of(each.annotation)} has no values")
         for part in each.parts():
@@ -539,8 +541,8 @@ def _overlap(one: Type, other: Type) -> bool:
         return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag
     if one.shapes & other.shapes:
         return True
-    # Scalars with different encodings can still be confused, because pydantic coerces values. For example, it can read
-    # an encoded enum as a boolean.
+    # pydantic coerces values, so it can confuse even scalars of different JSON types. For example, it can read an
+    # enum's value 1 as True.
     is_converted = any(isinstance(each, Scalar) and each.cls not in (*ATOMS, object) for each in cores)
     return is_converted and all(each.shapes - {"null", "array", "object"} for each in cores)
 

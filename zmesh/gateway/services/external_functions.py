@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import ClientRights
     from zmesh.messaging.outbox import ReceivedMessage
 
-# Concurrency is limited, because the node keeps the arguments of each running call in memory.
+# This is the maximum number of concurrent calls per function. It bounds the memory that their arguments use.
 MAX_CONCURRENCY: Final = 1000
 OBJECT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
@@ -39,7 +39,7 @@ Invoke = Callable[[AgentMessage, bytes, Callable[[], None]], AsyncGenerator[byte
 
 
 class FunctionDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
-    """What a client declares about a function. The first five fields are those of ``FunctionInfo``."""
+    """A gateway client's description of a function that it serves. See ``FunctionInfo`` for the first five fields."""
 
     description: str = ""
     stream: bool = False
@@ -51,10 +51,10 @@ class FunctionDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ExternalFunction:
-    """Serves a function in the mesh on behalf of a gateway client, which runs the function's code.
+    """A proxy for a function that is implemented by a gateway client.
 
-    Callers see an ordinary zmesh function. This class validates arguments and results, and limits concurrency. It also
-    converts between the caller's encoding and the client's. It sends each valid call to the client with ``invoke``.
+    The rest of the mesh sees an ordinary zmesh function. The proxy forwards each call to the client with ``invoke``. It
+    validates arguments and results, converts between JSON and MessagePack, and limits concurrency.
     """
 
     def __init__(
@@ -66,7 +66,10 @@ class ExternalFunction:
         tasks: Tasks,
         on_pause: Callable[[str], None],
     ) -> None:
-        """Start serving. ``on_pause`` is called if a policy later forbids serving. Raises ``NetworkError``."""
+        """Start serving the function. Raises ``NetworkError`` if it cannot be served.
+
+        If the access policy later forbids serving the function, ``on_pause`` is called with the reason.
+        """
         rights.decide(OFFER, name)
         self.name = name
         self._declared = declared
@@ -95,7 +98,7 @@ class ExternalFunction:
         self._offer.set_away(is_away=is_away)
 
     def close(self) -> None:
-        """Stop serving. The caller is responsible for failing the calls that are still running."""
+        """Stop serving. This does not end the calls in progress: the owner of this object must make them fail."""
         self.set_away(is_away=True)
         self._offer.close()
         self._tasks.spawn(self._agent.close())
@@ -172,8 +175,8 @@ def _converted(payload: bytes, validator: SchemaValidator, *, from_json: bool, t
 
 
 def _describe(name: str, declared: FunctionDeclaration) -> bytes:
-    # Reject a plain map from parameters to types, such as ``{"a": "number"}``. JSON Schema ignores unknown keywords, so
-    # as a schema that map would accept any arguments.
+    # A client might declare ``{"a": "number"}`` instead of a real JSON Schema. Reject that mistake. Otherwise, "a"
+    # would be ignored as an unknown keyword, and any arguments would pass validation.
     is_schema = not declared.arguments or not OBJECT_KEYWORDS.isdisjoint(declared.arguments)
     if not is_schema or declared.arguments.get("type", "object") != "object":
         raise UsageError(

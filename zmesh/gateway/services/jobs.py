@@ -1,11 +1,10 @@
-"""Lets gateway clients start, read, answer, cancel and retry jobs. All of the gateway's protocols use this module.
+"""Lets gateway clients start and manage jobs. All of the gateway's protocols use this module.
 
-A client needs the ``ask`` right for a function to use the function's jobs. It sees only the jobs that were started with
-its own token.
+To work with a function's jobs, a client needs the right to call that function (``ask``). A client sees only the jobs
+that were started with its own token.
 
-An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs. With the ``ask``
-right, it can also use other clients' jobs. Only an operator can raise a job's priority, or exceed a function's time
-limit.
+An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs, but still needs
+``ask`` to change a job or read its data. Only an operator can raise a job's priority or time limit.
 
 ``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
@@ -32,11 +31,11 @@ if TYPE_CHECKING:
 
     from zmesh import Job, JobAttempt, JobCounts, JobOutput, JobSchedule, JobState, JobStatus, JobStep
 
-# A caller is an operator if ``rights.may(*OPERATE)`` is true.
+# This is the right that makes a client an operator, in the form of arguments for ``rights.may``.
 OPERATE: Final = ("administer", "the mesh")
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
-# This matches valid job ids. It is used to check that an id is still short enough after adding the owner's prefix.
+# A job id has at most 200 characters, including any "owner:" prefix.
 _VALID_ID: Final = re.compile("[^/]{1,200}")
 
 
@@ -88,8 +87,8 @@ class ClientJobs:
         self.rights.check(ASK, function)
         await self._check_options(function, options)
         if options.get("time_limit_s") is not None and not self.rights.may(*OPERATE):
-            # This tag makes the worker cap the requested time limit at the function's own. The check above is not
-            # enough: the function's limit is unknown while no worker runs, and a later deploy may lower it.
+            # This tag tells the worker to enforce the function's time limit, even if the client asked for more time.
+            # ``_check_options`` is not enough, because it can only learn the limit from workers that are running now.
             tags = {**(tags or {}), CAPPED_TAG: "true"}
         self.rights.check_valid()
         try:
@@ -102,7 +101,7 @@ class ClientJobs:
                 **options,
             )
         except UnknownFunction:
-            # Replace the error, because its message lists other functions that the caller may not be allowed to see.
+            # The original error lists other functions, so it could reveal names that are hidden from this client.
             raise unknown_function(self.rights, function) from None
         status = await job.status()
         if not self._is_visible(status):
@@ -112,7 +111,7 @@ class ClientJobs:
         return ClientJob(self, job, status)
 
     async def _check_options(self, function: str, options: SpawnOptions) -> None:
-        """Require the ``administer`` right to exceed the normal priority or the function's time limit."""
+        """Refuse a raised priority or an extended time limit, unless the client has the ``administer`` right."""
         priority = options.get("priority")
         if priority is not None and priority > MessagePriority.NORMAL:
             self._check_override(f"the priority {priority.name.lower()} is above normal")
@@ -131,12 +130,16 @@ class ClientJobs:
             raise
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
-        """Find a job by its id, or by the id that this caller gave to ``spawn``. Raises ``UnknownJob``, ``Refused``."""
+        """Find a job by its id. For the client's own jobs, the id's "owner:" prefix is optional.
+
+        Raises ``UnknownJob`` if the job is not found, and ``Refused`` if access is denied.
+        """
         if function is not None and not self._is_operator():
             self.rights.check(ASK, function)
         own_id = self._own_id(job_id)
         ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
-        # Generated ids have no owner prefix. To save a read, try such an id without the prefix first.
+        # zmesh stores the ids that it generates without an "owner:" prefix. If ``job_id`` looks generated, trying it
+        # unprefixed first usually saves a lookup.
         if function is None and _GENERATED_ID.fullmatch(job_id):
             ids.reverse()
         visible: list[ClientJob] = []
@@ -158,14 +161,15 @@ class ClientJobs:
             job = await jobs.find(job_id) if function is None else jobs.get(function, job_id)
             return ClientJob(self, job, await job.status())
         except UnknownJob:
-            # A local user without a token may see all jobs, so keep the node's more detailed error.
+            # An empty owner means a local user without a token. Nothing is hidden from that user, so raise the original
+            # error instead of a generic "not found".
             if not self.owner:
                 raise
         except NotJoined:
             raise
         except UsageError:
-            # This error can mean that several jobs share the id, so it could reveal other owners' jobs. Report the job
-            # as not found instead, unless the caller is an operator or owns the id.
+            # The error can list every function that has a job with this id, which could reveal other clients' jobs. So
+            # only an operator or the id's owner gets the error. Everyone else gets "not found".
             if self._is_operator() or self._is_own_id(job_id):
                 raise
         return None
@@ -219,8 +223,8 @@ class ClientJobs:
             self.rights.check(*OPERATE)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
         if function is None:
-            # This dry run only validates the filters. Some filters are invalid without a function name. The loop below
-            # would not catch that mistake, because it always passes a name.
+            # Some filters require a function name, and the client gave none. This dry run raises an error for such
+            # filters. The loop below would accept them, because it passes each function's name.
             await change(dry_run=True)
             functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
         else:
@@ -233,9 +237,9 @@ class ClientJobs:
         return {name: count for name, count in counts.items() if count}
 
     def check(self, status: JobStatus, *, is_use: bool = False) -> None:
-        """Raise unless the caller may see the job's status.
+        """Check that the client is allowed to see the job's status, and raise an error if not.
 
-        With ``is_use``, the caller must also be allowed to change the job and read its data.
+        If ``is_use`` is true, also check that the client is allowed to change the job and read its data.
         """
         if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
@@ -257,7 +261,8 @@ class ClientJobs:
         return status.owner == self.owner or self._is_operator()
 
     def _is_own_id(self, job_id: str) -> bool:
-        return not self.owner or job_id.startswith(f"{self.owner}:")  # An owner's name never has a colon.
+        # The prefix is unambiguous, because an owner's name never contains a colon.
+        return not self.owner or job_id.startswith(f"{self.owner}:")
 
     def _own_id(self, job_id: str) -> str:
         return job_id if self._is_own_id(job_id) else f"{self.owner}:{job_id}"
@@ -296,7 +301,7 @@ class ClientJob:
                 yield status
 
     async def stream(self, after: int) -> AsyncGenerator[JobOutput]:
-        """Yield the job's output. The caller must be allowed to read the job's result."""
+        """Yield the job's output, starting after position ``after``. The client must be allowed to read the result."""
         async with contextlib.aclosing(self._checked_for_use().stream(after=after)) as items:
             async for item in items:
                 self._checked_for_use()
@@ -305,8 +310,9 @@ class ClientJob:
     async def steps(self) -> Sequence[JobStep]:
         """Return the job's steps.
 
-        A step's result can contain a credential, or the output of another function. So results are blanked unless the
-        caller may call every function, or is an operator who may call this job's function.
+        Step results are normally blanked, because they can contain credentials or the output of other functions. Two
+        kinds of client see the results: clients that may call every function, and operators that may call this job's
+        function.
         """
         steps = await self._job.steps()
         self._jobs.check(self.found)
@@ -318,8 +324,8 @@ class ClientJob:
     async def attempts(self) -> Sequence[JobAttempt]:
         """Return the job's attempts, with their tracebacks and logs.
 
-        Tracebacks and logs can reveal the job's arguments, so the caller must be allowed to read the arguments. They
-        can also show the code of other functions. That code is redacted unless the caller may call those functions.
+        Tracebacks and logs can reveal the job's arguments, so the client must be allowed to read the arguments. Code
+        from other functions is redacted, unless the client is allowed to call those functions.
         """
         attempts = await self._checked_for_use().attempts()
         self._checked_for_use()
@@ -379,9 +385,9 @@ class ClientJob:
         await self._checked_for_use().retry()
 
     async def unblock(self) -> None:
-        """Let a job continue although its code no longer matches its history.
+        """Resume a job that is blocked because its code no longer matches the steps that it recorded earlier.
 
-        This may repeat a side effect, so it needs the right to ``administer``, even for the job's owner.
+        Resuming may repeat a side effect, so even the job's owner needs the ``administer`` right.
         """
         job = self._checked_for_use()
         self._jobs.rights.check(*OPERATE)

@@ -42,11 +42,14 @@ class RequestOptions(TypedDict, total=False):
     """How the payload is encoded. The handler finds it in ``message.encoding``."""
 
     idempotent: bool
-    """Whether the handler may safely run twice. If so, a request to a capability is sent to another agent when the
-    first agent is lost, or when its node does not acknowledge the request in time."""
+    """Whether the handler may safely run twice.
+
+    If true, a request to a capability can be retried on another agent. This happens if the first agent is lost, or if
+    its node does not acknowledge the request in time.
+    """
 
     hedge_after_s: float
-    """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
+    """Ask a second agent if the first has not answered after this many seconds. This requires ``idempotent=True``."""
 
     idle_timeout_s: float
     """Fail if no answer, progress report or keepalive arrives for this many seconds.
@@ -60,7 +63,7 @@ class RequestOptions(TypedDict, total=False):
 
 
 class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
-    """The options that many requests share. The timeout and ``on_progress`` are left out, because they often vary."""
+    """A request's validated options, used as a cache key. The timeout and ``on_progress`` vary too much to include."""
 
     kind: Kind = Kind.REQUEST
     priority: MessagePriority = MessagePriority.NORMAL
@@ -71,11 +74,15 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
 
 
 def settings_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> RequestSettings:
-    """Validate options, and return them as settings. Raises ``UsageError``, or ``TypeError`` for an unknown option."""
+    """Validate ``options``, and convert them to ``RequestSettings``.
+
+    Raises ``UsageError`` for an invalid value, and ``TypeError`` for an unknown option.
+    """
     try:
         return _checked_settings(kind, priority, **options)
     except TypeError:
-        pass  # A value may be unhashable. The uncached call below raises a clearer error.
+        # ``lru_cache`` rejects unhashable values. Retry without the cache to get a clearer error.
+        pass
     return _checked_settings.__wrapped__(kind, priority, **options)
 
 
@@ -119,8 +126,8 @@ class Requester:
     ) -> None:
         """Create a requester for the agent ``agent_id``.
 
-        ``outbox_to(receiver_id)`` must return the outbox for that receiver. It must also make sure that ``self.routes``
-        is cleared when the mesh changes.
+        The callback ``outbox_to`` takes a receiver's id, and returns the outbox for that receiver. As a side effect,
+        the callback must arrange for ``self.routes`` to be cleared when the mesh changes.
         """
         self.agent_id = agent_id
         # Routes are cached by agent, settings and ttl, until the mesh changes.
@@ -148,9 +155,10 @@ class Requester:
         on_progress: OnProgress | None,
         chosen: Destination | None = None,
     ) -> AgentMessage:
-        """Send a request to an agent, and return its reply.
+        """Send a request to the agent ``to``, and return the reply.
 
-        Pass ``chosen`` if the router selected the agent. The outcome is then reported to the router.
+        If the router picked the agent, pass the router's choice as ``chosen``. The router then learns whether the
+        request succeeded.
         """
         followed = request = has_failed = None
         if on_progress is not None or settings.idle_s < inf:
@@ -174,14 +182,14 @@ class Requester:
                 self.requests.unfollow(request)
             if chosen is not None:
                 self.router.ended(chosen, has_failed, was_probe=was_probe)
-            # Break the reference cycle through the future's exception, which would keep the stack frames alive.
+            # An exception's traceback refers to ``request``, whose future holds the exception. Break that cycle.
             del request
         return answer
 
     def open_at_once(
         self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None = None
     ) -> OpenRequest | None:
-        """Send a request on the fast path. Returns None if the route is not cached, or the request has to wait."""
+        """Try to send a request immediately over a cached route. Returns None if the caller must use ``open``."""
         ttl_ms, min_s, max_s = self._last_ttl
         route = self.routes.get((to, settings, ttl_ms))
         if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
@@ -196,7 +204,10 @@ class Requester:
     async def open(
         self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None
     ) -> OpenRequest:
-        """Send a request as soon as its agent is known and has room for it. Raises as ``Agent.request`` does."""
+        """Wait until the agent ``to`` is discovered and can accept a request, and then send the request.
+
+        Raises the same errors as ``Agent.request``.
+        """
         requests = self.requests
         wait_s = min(timeout_s, settings.idle_s)
         number = None
@@ -247,13 +258,13 @@ class Requester:
     async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
         """Wait until the receiver and the outbox have room for a request.
 
-        For a small request, return None: the caller must then send it. For a large request, send it in chunks, and
-        return its sequence number.
+        If the request is large, this method also sends it in chunks, and returns its sequence number. Otherwise, the
+        method returns None, and the caller must send the request.
         """
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
-            # ``send_large`` subtracts its waiting time from the route's TTL, so give it a copy of the cached route.
+            # Pass a copy, because ``send_large`` modifies the route's TTL, and other requests share this route.
             return await outbox.send_large(route.copy(), data, None, offset)
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
         return None

@@ -33,13 +33,15 @@ from msgspec.structs import replace
 from zmesh.errors import check
 
 SHARDS: Final = 64
-# Nodes find differences by comparing this many hashes per shard. With 100,000 keys, each hash covers about 25 keys.
+# Each shard's keys are split into this many buckets. Nodes compare a hash of each bucket to find where their data
+# differs. In a store with 100,000 keys, a bucket has about 25 keys.
 BUCKETS: Final = 64
-MAX_SUM: Final = (1 << 63) - 1  # One replica's part of a counter must fit in a signed MessagePack integer.
+# This is the most that one replica can add to a counter in total. It is the largest signed MessagePack integer.
+MAX_SUM: Final = (1 << 63) - 1
 MAX_KEY_CHARS: Final = 512
 # This limit allows 1 MiB of user data, plus room for metadata such as the writer's name.
 MAX_VALUE_BYTES: Final = (1024 + 128) * 1024
-# A replica id consists of a node's name, "~", and 8 more characters.
+# This limit leaves room for the parts of a replica id: a node's name, "~", and an 8-character suffix.
 MAX_REPLICA_ID_CHARS: Final = 104
 
 # -- items, in memory, on disks and on the wire: their limits are checked when they are decoded ------------------------
@@ -55,7 +57,7 @@ VectorClock = dict[_ReplicaId, _Positive]
 
 
 class ItemKind(enum.IntEnum):
-    """The type of value that an item belongs to. The numbers are those of the wire format."""
+    """The CRDT type of an item. The numbers are part of the wire format."""
 
     COUNTER = 0
     FLAG = 1
@@ -75,7 +77,10 @@ class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
 
 
 class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
-    """The result of one write, whose unique id is ``dot``. An item never changes once another node may have seen it."""
+    """The data that one write has stored. ``dot`` is the unique id of that write.
+
+    An item must not change after it becomes visible to other nodes.
+    """
 
     dot: Dot
     kind: ItemKind
@@ -86,8 +91,8 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     stamp: Count
     # The expiry time is in milliseconds since the epoch. With 0, the item never expires.
     expires_ms: Count
-    # For a versioned value, this is 1 + the highest version that the value replaces.
-    # A counter item is the sum of several writes. There, this is the ``dot.counter`` of the first write.
+    # For a VERSIONED item, this is the version number. It is higher than the versions that the item replaces.
+    # A COUNTER item sums up several writes, and uses this field for the ``dot.counter`` of the earliest one.
     version: Count
     # For a versioned value, this is the vector clock of the writes that its writer had seen.
     clock: tuple[Dot, ...]
@@ -105,7 +110,7 @@ class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
 
     key: Key
     added: tuple[CrdtItem, ...]
-    # These are the write ids (dots) of the removed items, plus the ids of the removal operations themselves.
+    # These are the write ids (dots) of the removed items. A removal counts as a write, so its own id is listed too.
     removed: tuple[Dot, ...]
 
 
@@ -119,7 +124,7 @@ NO_ITEMS: Final[Items] = MappingProxyType({})
 # If the disk has lost writes, as after restoring a backup, the write counter skips this far ahead. Other nodes may
 # still have those writes, and would ignore new writes that reused their ids.
 LEAP: Final = 1 << 20
-# In ``ItemRow.row_key``, a name that is longer than this is replaced by its hash.
+# ``ItemRow.row_key`` hashes any set element or map field name that is longer than this.
 SHORT_BYTES: Final = 24
 
 
@@ -154,7 +159,8 @@ class Commit(NamedTuple):
     rows: tuple[ItemRow, ...]
     # This is the set of all writes that the shard has seen. Callers must not modify it.
     context: CausalContext
-    # This replica's write counter must be kept even if the shard is dropped, so that no write id is reused.
+    # This is the number of this replica's latest write. It must stay on disk even if the node stops storing the shard,
+    # so that the replica never reuses a number.
     last_counter: int
 
 
@@ -168,15 +174,15 @@ class Committed(NamedTuple):
 
 
 class Shard:
-    """A replica's copy of one shard. ``last_counter`` is the highest write counter that the replica has ever used.
+    """One node's copy of a shard, which is a subset of the keys.
 
     A change is made in memory first, and is visible on this node at once. To store changes, call ``begin_commit``,
-    write the result to disk, and call ``committed``.
+    write the result to disk, and call ``committed``. Local writes are coalesced between commits: a million increments
+    of a counter produce one item.
 
-    Only committed changes may be sent to other nodes, because the id of an uncommitted write can be reused after a
-    crash. So build outgoing messages from ``committed_items``, ``committed_context`` and ``hashes``.
-
-    Local writes are coalesced between commits: a million increments of a counter produce one item.
+    Local writes are numbered, and ``last_counter`` is the highest number ever used. After a crash, the numbers of
+    uncommitted writes can be used again, so other nodes must never see those writes. Build outgoing messages only from
+    ``committed_items``, ``committed_context`` and ``hashes``.
     """
 
     def __init__(self, replica_id: str, last_counter: int = 0) -> None:
@@ -186,11 +192,10 @@ class Shard:
         self.committed_context = CausalContext()  # This object is replaced, never modified.
         self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
-        # Each reader that follows a set or map has a tracker here, listed under the key. The tracker collects the
-        # elements or fields that have changed since the reader last looked (see ``follow``).
+        # This maps each key to the change trackers that ``follow`` has created for that key.
         self.followers: dict[str, list[PartChanges]] = {}
-        # Counter increments accumulate in ``_sums`` until the next read or commit. ``_sums_before`` has this replica's
-        # earlier contribution to each of those counters, for the overflow check.
+        # ``_sums`` buffers each counter's increments until the next read or commit. ``_sums_before`` holds how much
+        # this replica had already added to the counter. ``count`` adds the two to check for overflow.
         self._sums: dict[str, int] = {}
         self._sums_before: dict[str, int] = {}
         # Writes up to this counter may already be on disk, so they must no longer be changed in place.
@@ -307,7 +312,10 @@ class Shard:
         return item
 
     def remove(self, key: str, dots: Iterable[Dot]) -> None:
-        """Remove items. The removal gets its own write id (dot), so that other replicas can detect having missed it."""
+        """Remove the items whose ids are in ``dots``.
+
+        The removal is numbered like any other write. A replica that misses the removal sees a gap in the numbers.
+        """
         key_items = self._items_of(key)
         changes = self._changes.of(key)
         is_any = False
@@ -331,7 +339,8 @@ class Shard:
     def expire(self, now_ms: int) -> list[str]:
         """Remove expired items, and return the changed keys.
 
-        Unlike ``remove``, this uses no new write id. No replica can miss the removal, since each expires items itself.
+        ``remove`` numbers each removal, so that other replicas notice if they miss one. That is unnecessary here,
+        because every replica expires the same items by itself.
         """
         keys: dict[str, None] = {}
         while self._expiries and self._expiries[0][0] <= now_ms:
@@ -349,10 +358,10 @@ class Shard:
         return list(keys)
 
     def continue_as(self, last: Dot) -> None:
-        """Switch to the replica id ``last.replica_id``, and number new writes from ``last.counter + 1``.
+        """Take over another replica's id, and continue numbering writes after that replica's ``last`` write.
 
-        Write ids must stay unique. So all other nodes must have stopped using that replica id, and this shard must have
-        every write that was made under it.
+        To keep write ids unique, no other node may still write under that replica id. This shard must also have
+        received all of that replica's writes.
         """
         self.replica_id = last.replica_id
         self.last_counter = last.counter
@@ -385,7 +394,7 @@ class Shard:
     def join_context(self, context: CausalContext) -> None:
         """Mark all writes in another replica's ``context`` as seen.
 
-        The caller must merge that replica's items first. Otherwise, the missing items would count as deleted.
+        Merge that replica's items first, because a write that is marked as seen but has no item counts as deleted.
         """
         if not self.context.includes(context):
             self._skip_forgotten(context.last_of(self.replica_id))
@@ -393,9 +402,9 @@ class Shard:
             self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
-        """Avoid reusing the ids of writes that this replica's disk has lost.
+        """Detect whether the disk has lost local writes. If so, skip ahead, so that their numbers are not reused.
 
-        ``counter`` belongs to one of this replica's writes, as reported by another node.
+        ``counter`` is a write number that another node has seen from this replica.
         """
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
@@ -475,7 +484,7 @@ class Shard:
         return Committed(self._committing_delta, tuple(log.follow_ups))
 
     def failed(self) -> None:
-        """Finish a failed commit. Its changes may have reached the disk, so the next commit repeats them unaltered."""
+        """Record that the commit has failed. The next commit will write the same changes again."""
         log = self._committing
         self._committing = None
         check(log is not None, "a commit was reported as failed, but had not been started")
@@ -484,9 +493,10 @@ class Shard:
             self._changes = log
 
     def after_commit(self, follow_up: Any) -> bool:
-        """Arrange for ``committed`` to return ``follow_up`` once the current changes are on disk.
+        """Defer an action, such as sending an acknowledgement, until the current changes are on disk.
 
-        Returns True, and does nothing, if all changes are already on disk.
+        ``follow_up`` describes the action. ``committed`` later hands it back for the caller to carry out. If all
+        changes are already on disk, this method defers nothing and returns True.
         """
         if self._sums or self._changes or self._committing is None:
             if self.is_clean:
@@ -542,12 +552,13 @@ class Shard:
         return [item for item in counted if item.dot.replica_id == self.replica_id]
 
     def _add_up(self, key: str) -> None:
-        """Store a counter's pending increments in one item, together with this replica's earlier contributions."""
+        """Add a counter's buffered increments to the item that holds this replica's running total."""
         amount = self._sums.pop(key)
         key_items = self._items_of(key)
         own = self._own_sums(key)
         del self._sums_before[key]
-        # Clamp the sum. ``count`` has checked for overflow, but a remote deletion may have changed ``own`` since then.
+        # Clamp the new total. It was in range when ``count`` checked it, but another node may have deleted the old
+        # total since then. The buffered ``amount`` alone can be out of range.
         value = max(-MAX_SUM, min(amount + _sum_of(own), MAX_SUM))
         if len(own) == 1 and self.may_amend(own[0].dot):
             self._put(key, key_items, replace(own[0], value=value))
@@ -572,8 +583,8 @@ class KeyItems:
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        # This index finds write ids (dots) by kind and name. A single dot is stored directly, and several dots in a
-        # dict. Always using a dict would double the memory of a large set.
+        # ``_index[kind][name]`` holds the ids (dots) of the matching items. A single id is not wrapped in a dict, which
+        # halves the memory use of a large set.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
@@ -616,7 +627,8 @@ class PartChanges:
 
     def __init__(self, kind: ItemKind) -> None:
         self._kind = kind
-        self._names: dict[bytes, None] | None = None  # None means that every name counts as changed.
+        # These are the changed elements or field names. None means that anything may have changed.
+        self._names: dict[bytes, None] | None = None
 
     def record(self, item: CrdtItem) -> None:
         """Record that an item was added or removed."""
@@ -626,7 +638,10 @@ class PartChanges:
                 self._names = None
 
     def take(self) -> Iterable[bytes] | None:
-        """Return and reset the changed names. None means that the caller must read everything again."""
+        """Return the elements or field names that have changed since the last call.
+
+        Returns None if the changes are unknown. The caller must then reread the whole set or map.
+        """
         names = self._names
         self._names = {}
         return names
@@ -644,7 +659,7 @@ class KeyChanges:
         self.added: dict[Dot, None] = {}
         # This maps each removed write id to the item that ``undo`` must restore, or to None if there is none.
         self.removed: dict[Dot, CrdtItem | None] = {}
-        # These dots of ``removed`` were removed locally, so this replica must send them to the other nodes.
+        # This is the subset of ``removed`` that this replica removed itself, and must report to other nodes.
         self.own_removals: dict[Dot, None] = {}
         # These are the disk rows that the commit must write, as (kind, name).
         self.cells: dict[tuple[ItemKind, bytes], None] = {}
@@ -681,14 +696,14 @@ class KeyChanges:
 
 
 class ChangeLog:
-    """The changes that one commit will write, and the objects that ``Shard.after_commit`` has attached to it."""
+    """The changes that one commit will write, and the actions to carry out afterwards (see ``Shard.after_commit``)."""
 
     __slots__ = ("follow_ups", "has_new_context", "keys")
 
     def __init__(self) -> None:
         self.keys: dict[str, KeyChanges] = {}
         self.follow_ups: list[Any] = []
-        # If true, more writes were marked as seen. That needs a commit even if no key has changed.
+        # This is true if the shard's set of seen writes has grown. The set must be saved even if no key has changed.
         self.has_new_context = False
 
     def __bool__(self) -> bool:
@@ -716,9 +731,10 @@ BEYOND: Final = 1 << 64
 
 
 class CausalContext:
-    """The set of writes (dots) that a replica has seen: a version vector, plus a *cloud* of out-of-order writes.
+    """The set of writes that a replica has seen.
 
-    The cloud stores ranges of counters instead of single dots, to stay small when many writes arrive out of order.
+    Each replica numbers its writes. If writes 1, 2, 3, 7 and 8 have arrived from replica A, then ``vector["A"]`` is 3,
+    and ``cloud["A"]`` is ``[(7, 8)]``. Storing ranges keeps the set small when many writes arrive out of order.
     """
 
     __slots__ = ("cloud", "vector")
@@ -741,7 +757,7 @@ class CausalContext:
         return spans is not None and _has_span(spans, counter, counter)
 
     def ends_with(self, dot: Dot) -> bool:
-        """Whether this context has all writes of ``dot``'s replica up to ``dot``, and none after it."""
+        """Return whether ``dot`` is the latest write seen from its replica, and no earlier write is missing."""
         return self.vector.get(dot.replica_id) == dot.counter and dot.replica_id not in self.cloud
 
     def last_of(self, replica_id: str) -> int:
@@ -765,7 +781,7 @@ class CausalContext:
         self._set_cloud(replica_id, spans)
 
     def join(self, other: CausalContext) -> None:
-        """Add all dots of the other context."""
+        """Mark every write in ``other`` as seen."""
         for replica_id, last in other.vector.items():
             if last > self.vector.get(replica_id, 0):
                 self.vector[replica_id] = last
@@ -774,7 +790,7 @@ class CausalContext:
             self._set_cloud(replica_id, _union(self.cloud.get(replica_id, ()), spans))
 
     def includes(self, other: CausalContext) -> bool:
-        """Whether this context has all dots of the other one."""
+        """Return whether this context contains every write in ``other``."""
         vector = self.vector
         if any(last > vector.get(replica_id, 0) for replica_id, last in other.vector.items()):
             return False
@@ -809,15 +825,19 @@ class CausalContext:
         return copied
 
     def shortened(self, spans: int) -> CausalContext:
-        """Return this context, or only its version vector if it has more than ``spans`` out-of-order ranges.
+        """Return a version of this context that is small enough to send.
 
-        This limits the size of messages. It is safe, because the receiver only underestimates what this node has seen.
+        If there are more than ``spans`` ranges of out-of-order writes, all of those ranges are left out. This is safe:
+        the receiver merely assumes that this node still lacks those writes.
         """
         is_short = sum(map(len, self.cloud.values())) <= spans
         return self if is_short else CausalContext(self.vector)
 
     def _set_cloud(self, replica_id: str, spans: list[Span]) -> None:
-        """Set a replica's out-of-order counter ranges. Ranges that continue the version vector are merged into it."""
+        """Store the ranges of writes that have arrived out of order from a replica.
+
+        A range moves into ``vector`` once no earlier write is missing.
+        """
         last = self.vector.get(replica_id, 0)
         done = 0
         while done < len(spans) and spans[done][0] <= last + 1:
@@ -851,7 +871,7 @@ def _has_span(spans: list[Span] | tuple[()], first: int, last: int) -> bool:
 
 
 def _insert(spans: list[Span], counter: int) -> None:
-    """Add a counter to sorted ranges in place, which is faster than rebuilding the list with ``_union``."""
+    """Add the number ``counter`` to the sorted ranges in ``spans``, in place. This is faster than ``_union``."""
     at = bisect_right(spans, (counter, BEYOND))
     if at and spans[at - 1][1] >= counter:
         return
@@ -936,7 +956,7 @@ class BucketHashes:
         return total_of(self._buckets)
 
     def keys(self, bucket: int) -> list[str]:
-        """The keys in a bucket that have items, sorted."""
+        """Return the bucket's keys, sorted."""
         self._catch_up()
         return sorted(self._keys[bucket])
 
@@ -956,14 +976,14 @@ class BucketHashes:
 #
 # KIND            WRITTEN WITH                                READ WITH
 # counter         `Shard.count`                               `total`
-# flag            `put` enables, `discard` disables           `is_enabled`: enabling wins
+# flag            `put` enables, `discard` disables           `is_enabled`
 # register        `put` with a stamp                          `latest`
-# multi_register  `put` with a stamp                          `concurrent`: the oldest first
-# set             `put` with the element as name, `discard`   `elements`: adding wins
-# map             `put` with the field as name, `discard`     `fields`: the latest write of each
+# multi_register  `put` with a stamp                          `concurrent`
+# set             `put(name=element)`, `discard`              `elements`
+# map             `put(name=field)`, `discard`                `fields`
 # versioned       `put_versioned`                             `siblings`
 #
-# Expired items are ignored, whether or not they have been removed.
+# If a `put` and a `discard` are concurrent, the `put` wins. Reads ignore expired items.
 
 
 def total(items: Items) -> int:
@@ -993,7 +1013,7 @@ def latest(items: Items, now_ms: int) -> CrdtItem | None:
 
 
 def concurrent(items: Items, now_ms: int, kind: ItemKind = ItemKind.MULTI_REGISTER) -> list[CrdtItem]:
-    """All concurrent writes, ordered by their stamps."""
+    """Return the concurrently written values of a register, oldest first."""
     found = [item for item in items.values() if item.kind == kind and item.is_alive(now_ms)]
     return sorted(found, key=lambda item: (item.stamp, item.dot))
 
@@ -1009,20 +1029,20 @@ def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
     return {item.name: item for item in sorted(found, key=lambda item: (item.name, item.stamp, item.dot))}
 
 
-# A versioned value keeps concurrent writes side by side, as *siblings*. A later write replaces the siblings that its
-# writer has seen.
+# A versioned value keeps concurrent writes side by side, as *siblings*. Each write carries a vector clock, which says
+# what the writer had read. The write replaces only those siblings. The write's own id is stored outside the clock, so
+# even two writes on one replica can be siblings. See "Dotted version vectors" (Preguiça, Baquero, Almeida, Fonte,
+# Gonçalves, 2012).
 #
-# Each item has a write id (dot), and a separate vector clock of what its writer had seen. Keeping them separate lets
-# two writes on the same replica be concurrent (dotted version vectors; Preguiça, Baquero, Almeida, Fonte, Gonçalves,
-# 2012). Write counters never restart, even when a key is deleted, so an old clock never covers a new write.
+# The clock {A: 5} stands for all of replica A's writes from 1 to 5. This has two consequences:
 #
-# A clock that covers a write also covers all earlier writes of the same replica. If a write reached a node before its
-# earlier siblings, a user could overwrite those siblings without having read them. To prevent that, ``with_siblings``
-# sends all siblings together.
+# - Write numbers must never restart, even when a key is deleted. Otherwise, an old clock would include new writes.
+# - Siblings must be sent together (see ``with_siblings``). Otherwise, a user could read write 5 before write 4 has
+#   arrived, and then overwrite both.
 
 
 def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
-    """Return a key's concurrent values, oldest first. A value is left out if another value's writer had seen it."""
+    """Return a key's concurrent values, oldest first. Overwritten and expired values are left out."""
     found = [item for item in items.values() if item.kind == ItemKind.VERSIONED]
     if len(found) > 1:
         found = [item for item in found if not _is_seen(item.dot, found)]
@@ -1040,7 +1060,7 @@ def covers(clock: Mapping[str, int], dot: Dot) -> bool:
 
 
 def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
-    """Return a vector clock that covers the items in ``found``, and everything that their writers had seen."""
+    """Return a vector clock that includes the writes in ``found``, merged with those writes' own clocks."""
     clock: dict[str, int] = {}
     for item in found:
         for dot in (*item.clock, item.dot):
@@ -1068,13 +1088,14 @@ def put_versioned(
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
-    # The new version must exceed the version that the writer has read. That value may have been replaced by one in
-    # ``kept``, which has a higher version. So the maximum includes ``kept`` if the writer has read anything.
+    # The new version must be higher than any version that the writer has read. Suppose that the writer read version 3,
+    # and someone else then replaced it with version 4. Only version 4 is left to compare with, and it is in ``kept``.
+    # So the values in ``kept`` count too, unless the writer has read nothing.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
     present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
-    # The values in ``kept`` must survive, but readers ignore any value that the new clock covers. So lower the clock
-    # where it covers one of those values by accident.
+    # Readers treat every write that ``clock`` includes as overwritten. The writes in ``kept`` must stay visible, so
+    # lower the clock to exclude them.
     for dot in kept:
         if covers(clock, dot) and not _is_seen(dot, present):
             clock[dot.replica_id] = dot.counter - 1
@@ -1093,7 +1114,7 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
             present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
             added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}
-            # Sort by write id, so that no write arrives before earlier ones if the delta is sent in parts.
+            # A delta may be sent in parts. Sort by write id, so that a replica's earlier writes arrive first.
             change = KeyDelta(change.key, tuple([added[dot] for dot in sorted(added)]), change.removed)
         found.append(change)
     return tuple(found)
@@ -1102,7 +1123,8 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
 # -- stamps ------------------------------------------------------------------------------------------------------------
 
 COUNTER_BITS: Final = 16
-MAX_SKEW_MS: Final = 60_000  # Two clocks of a mesh may differ by this much, and still count as correct.
+# This is the largest tolerated difference between two nodes' wall clocks.
+MAX_SKEW_MS: Final = 60_000
 
 
 def milliseconds_of(stamp: int) -> int:
@@ -1129,7 +1151,7 @@ class HybridClock:
         return self.last
 
     def observe(self, stamp: int, wall_ms: int) -> bool:
-        """Catch up with another node's timestamp. Returns False, and does nothing, if it is too far in the future."""
+        """Advance the clock to another node's ``stamp``. Returns False instead if ``stamp`` is too far ahead."""
         if milliseconds_of(stamp) - wall_ms > self._max_skew_ms:
             return False
         self.last = max(self.last, stamp)

@@ -1,6 +1,6 @@
-"""The tasks, timers and threads of a job's code, whose order a replay must reproduce.
+"""Makes a replayed job see its tasks, timers and threads in the same order as the original run did.
 
-- ``tasks``: identifies the tasks of a job's code, and hooks into the event loop for their timers and threads.
-- ``clock``: keeps the time of a job or step, and decides when its code sees expired timers and finished threads.
-- ``wakeups``: the stored form of expired timers and finished threads.
+- ``tasks``: identifies a job's asyncio tasks, and hooks into the event loop to track their timers and threads.
+- ``clock``: keeps the time of a job or step, and decides when to tell the job that a timer or thread has finished.
+- ``wakeups``: defines how those timer and thread events are stored.
 """
