@@ -2,9 +2,11 @@
 
 Run: ``python perf/many_functions.py``.
 
-One node serves a plain and a durable function, and then 100 and 1,000 more durable functions. Each result is the CPU
-time of the node's event loop per request, with its ratio to the first column. Only ``find/chosen`` should grow: it
-looks up a caller-chosen job id without the function's name, which reads one key per function.
+One node starts with two functions, and is measured again with 100 and 1,000 extra durable functions. The cost is the
+CPU time of the node's event loop per request.
+
+Only the case ``find/chosen`` should get slower. It looks up a job by a user-defined id. Such an id does not identify
+the job's function, so the lookup must try every function.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import a public name on first use, so that ``import zmesh.patterns`` does not load the whole library."""
-        # Tools probe every module for dunder names, which must not trigger the import.
+        # Do not load the library when a tool such as ``inspect`` probes for a name like ``__wrapped__``.
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         module = next((module for module, names in _SMALL_MODULES.items() if name in names.split()), None)

@@ -63,7 +63,7 @@ class ServerMissing(Exception):
 
 
 def fetched(name: str, binary: str, fetch: Callable[[Path], None]) -> Path:
-    """Return the path of a server's binary, and call ``fetch`` first if it is missing. Raises ``ServerMissing``."""
+    """Return the path of a server's binary. Download it with ``fetch`` if needed, or raise ``ServerMissing``."""
     home = SERVERS / name
     if not (home / binary).exists():
         SERVERS.mkdir(parents=True, exist_ok=True)

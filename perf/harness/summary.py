@@ -60,7 +60,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """One case, and the systems that run it."""
+    """One benchmark scenario, and the systems that are compared in it."""
 
     # ``--case`` and the JSON output use this name.
     case: str
@@ -117,7 +117,7 @@ class ProgressLine:
 
 
 class Summary(Results):
-    """Runs workloads, and prints one row for each transport of zmesh, beside the fastest comparable baselines."""
+    """Runs benchmark workloads, and prints a table that compares each zmesh transport with the baselines."""
 
     def __init__(self, goals: Sequence[Goal], options: argparse.Namespace) -> None:
         super().__init__(goals, options)
@@ -201,7 +201,7 @@ class Summary(Results):
         return next(row for row in self.figure_rows(workload.case) if (row.system, row.variant, row.metric) == key)
 
     def _baselines(self, workload: Workload, ours: Contender) -> list[Contender]:
-        """Return the fastest blocking baseline for ``ours``, and the fastest baseline on the same event loop."""
+        """Return the fastest blocking and the fastest async baseline for the zmesh configuration ``ours``."""
         rivals = [each for each in workload.contenders if each.is_rival_of(ours) and not each.is_detail]
         fastest = min if workload.table.lower_is_better else max
         groups = ([each for each in rivals if not each.loop], [each for each in rivals if each.loop])
@@ -231,7 +231,7 @@ class Summary(Results):
             print(f"Wrote the chart to {path}")
 
     def _panels(self) -> Iterator[chart.Panel]:
-        """Yield one chart panel per workload. Workloads without a baseline share panels."""
+        """Yield the chart's panels. Each workload gets its own panel, unless its table has no baselines."""
         for table, group in groupby(self._workloads.values(), lambda each: each.table):
             workloads = list(group)
             if all(len(each.contenders) == 1 for each in workloads):

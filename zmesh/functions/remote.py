@@ -1,7 +1,7 @@
-"""Remotes: the objects through which ``AgentNetwork`` and ``AsyncClient`` call a function of the mesh.
+"""The proxies through which ``AgentNetwork`` and ``AsyncClient`` call remote functions.
 
-A remote encodes the arguments, and passes them to its ``CallBackend``. ``Remote`` and ``RemoteStream`` know the
-function's signature or its description; ``NamedRemote`` knows only its name.
+A proxy encodes the arguments, and passes them to its ``CallBackend``. ``Remote`` is for ordinary functions, and
+``RemoteStream`` is for generators. ``NamedRemote`` is used when the caller knows only the function's name.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ PackLater = Callable[[], Awaitable[bytes]]
 class CallBackend(Protocol):
     """Sends encoded calls to one remote function. Nodes and clients have separate implementations.
 
-    ``callee`` decodes the results. It also lists the exception classes that are re-raised in the caller.
+    The attribute ``callee`` describes that function, including how to decode its results and exceptions.
     """
 
     callee: Callee
@@ -55,17 +55,20 @@ class CallBackend(Protocol):
         """Fetch the parameter names of a function that the caller knows only by name."""
 
     async def description(self) -> FunctionInfo | None:
-        """Fetch the description of a function that the caller knows only by name, or None if no worker answers soon."""
+        """Ask a worker to describe the function. Returns None if no worker answers in time."""
 
     async def call(self, payload: bytes) -> Any: ...
 
     def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
-        """Yield a stream's items. ``payload`` is the encoded arguments, or a coroutine function that returns them."""
+        """Call a remote generator, and yield its items.
+
+        ``payload`` holds the encoded arguments. It can also be an async function that encodes them on demand.
+        """
 
     async def call_in_map(self, payload: bytes) -> Any:
         """Make one call for ``map``, and return the result. For a generator, return a list of its items.
 
-        Run this method in its own task. It waits for a concurrency slot without a timeout.
+        If all workers are busy, the call waits for a free worker without a timeout. Each call needs its own task.
         """
 
     async def call_all(self, payload: bytes) -> dict[str, Any]: ...
@@ -79,7 +82,10 @@ class CallBackend(Protocol):
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend: ...
 
     def outage_limit_s(self, elapsed_s: float) -> float:
-        """Return how much longer a calling job may wait for a worker. Only an explicit timeout limits the wait."""
+        """Return how many more seconds a job may wait for the called function to become available.
+
+        ``elapsed_s`` is the duration of the call so far. The result is infinite unless the user has set a timeout.
+        """
 
 
 class BaseRemote(FunctionProxy, RemoteFunction):
@@ -149,7 +155,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
                 del unread[call]
                 room.release()
                 yield result
-            # If an iterable has failed, this raises its exception after all earlier results.
+            # If one of the input iterables raised an exception, re-raise it now.
             await feeder
         finally:
             await cancel_and_wait([feeder, *unread])
@@ -186,7 +192,7 @@ class Remote(BaseRemote, Generic[P, R]):
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
         """Call the function concurrently for each item, and yield the results in order, like the built-in ``map``.
 
-        The option ``ahead`` of ``remote`` limits the calls in progress. If a call fails, its error is raised after all
+        ``mesh.remote(..., ahead=N)`` allows up to N calls at a time. If a call fails, its error is raised after all
         earlier results have been yielded. After an error, or when you stop iterating, the remaining calls are
         cancelled.
 
@@ -248,7 +254,7 @@ class RemoteStream(BaseRemote, Generic[P, R]):
         return self._items(args, kwargs)
 
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[list[R]]:
-        """Call the generator concurrently for each row of arguments, and yield one list of items per call, in order."""
+        """Call the generator concurrently, like ``Remote.map``. Each result is the list of items from one call."""
         return self._map(_checked_columns(columns), fixed)
 
     async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
@@ -314,11 +320,14 @@ def remote_for(backend: CallBackend) -> BaseRemote:
 async def retry_in_job(
     backend: CallBackend, error: Exception, to: int | Capability, elapsed_s: float, call: Callable[[], Awaitable[R]]
 ) -> R:
-    """Retry ``call`` until the called function has a worker. If the caller is not a job, raise ``error`` instead."""
+    """Retry a remote call that has failed with ``error``, until a worker is available.
+
+    Only calls made by a job are retried. For other callers, ``error`` is re-raised.
+    """
     job = RUNNING_JOB.get()
     if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
         raise error from None
-    # Hide the job from ``call``, so that a failure is raised to this retry loop instead of starting a nested loop.
+    # Clear ``RUNNING_JOB`` while retrying. Otherwise, a failing ``call`` would start a nested retry loop.
     token = RUNNING_JOB.set(None)
     try:
         return await job.retry_call(backend.callee.name, error, call, backend.outage_limit_s(elapsed_s))

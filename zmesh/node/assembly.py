@@ -105,7 +105,7 @@ SETTLING_HEARTBEATS: Final = 2
 class Node:
     """Creates the components of a node, and manages their life cycle.
 
-    This is the composition root: the only class that knows every component. Its ``_make_*`` methods show their
+    This is the composition root: the only class that knows every component. The ``_make_*`` methods show the
     dependencies. ``AgentNetwork`` creates a ``Node`` each time it joins a mesh, and forwards the user's calls to the
     components.
 
@@ -122,9 +122,10 @@ class Node:
         *,
         delays_state: bool = False,
     ) -> None:
-        """Create all parts. Raises ``ConfigurationError`` or ``AddressInUse``, without leaving anything open.
+        """Create all components. Raises ``ConfigurationError`` or ``AddressInUse``, without leaving anything open.
 
-        With ``delays_state``, a client creates shared state and coordination when they are first needed.
+        ``delays_state`` affects only client nodes. It defers creating ``state_host`` and ``coordination`` until their
+        first use.
         """
         is_state_lazy = delays_state and config.client and config.strong is None
         if not is_state_lazy:
@@ -139,7 +140,7 @@ class Node:
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
-        # ``_member_events`` does not exist yet, but the callback is not called before ``start``.
+        # ``_member_events`` is created later. That is safe, because the lambda is not called before ``start``.
         self._environment = environment.open(config, home, lambda notice: self._member_events.notify(notice))
         try:
             self._make_foundation()
@@ -365,7 +366,7 @@ class Node:
             self.plane,
             self.registry,
             self.agent_manager.local,
-            # This is a lambda, because a client creates ``self.coordination`` lazily.
+            # On a client node, reading ``self.coordination`` creates that component. The lambda defers the read.
             lambda: self.coordination,
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
@@ -433,7 +434,8 @@ class Node:
         self._tasks.supervise("certificate renewal", renew)
         if not self.config.client:
             self._tasks.supervise("disk space check", self._watch_disk)
-        if not self.config.client and identity.certificate:  # A simulated node has no certificate.
+        # The certificate check excludes simulated nodes, which have no certificate.
+        if not self.config.client and identity.certificate:
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:
             # This import is deferred, so that clients start faster.
@@ -464,7 +466,7 @@ class Node:
     async def hand_over_jobs(self) -> None:
         """Hand over unfinished jobs to other workers.
 
-        Call this after ``finish_running_work`` has returned or was cancelled. The user's shutdown code must run later.
+        Call this after ``finish_running_work``, and before running the user's shutdown code.
         """
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 
@@ -485,7 +487,7 @@ class Node:
             await self._state_host.step_down()
         await self.durable.drain_and_transfer(drain_s)
         self.durable.stop_delivering()
-        # Stop the handlers before shared state, so that their last writes still reach other nodes.
+        # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.agent_manager.groups.leave_mesh(drain_s)
         if self._state_host is not None:
@@ -495,8 +497,8 @@ class Node:
             await self.inventory.leave()
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
-            # Log this without reporting a loss, because the count includes internal messages. Lost messages of agents
-            # are reported separately.
+            # Only log the count, because it includes zmesh's internal messages. If an agent's message is lost, other
+            # code reports that to the user.
             logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
@@ -531,7 +533,7 @@ class Node:
             partial(self.agent_manager.groups.close, error),
             partial(self.durable.leave, error),
             partial(self.agent_manager.close, error),
-            # This is a lambda, because a client may still create ``_state_host`` while the steps above run.
+            # The lambda delays the check for None, because ``_state_host`` may be created lazily during shutdown.
             lambda: None if self._state_host is None else self._state_host.close(error),
             None if self._lazy_start is None else self._lazy_start.close,
             partial(self.plane.close, leaving),
@@ -657,7 +659,7 @@ class Node:
             self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
 
     def _check_roles(self, node_id: str, certificate: bytes) -> None:
-        """Authorize open requests again if a node's new certificate changes its roles."""
+        """If a node's new certificate gives it different roles, recheck the permissions of ongoing requests."""
         before = self.registry.certificate_of(node_id)
         if before and before != certificate and self._roles_of(node_id, before) != self._roles_of(node_id, certificate):
             self._loop.call_soon(self.access.rights_changed)
@@ -668,7 +670,7 @@ class Node:
         self.own_record.change(certificate=identity.certificate, authority=self.home.authority_part())
 
     def bump_incarnation(self, above: int) -> None:
-        """Raise this node's incarnation number, because other nodes remember a higher number for its name."""
+        """Increase this node's incarnation number past ``above``, which peers remember from an earlier run."""
         if self.own_record.bump_incarnation(above):
             self.coordination.renumbered()
 

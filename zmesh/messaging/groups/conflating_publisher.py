@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-# These limit the number and total size of the messages buffered for one ``newest=True`` subscriber. The number equals
-# the default limit on a group's retained keys. The size is enough for ten 4K images.
+# These limit the count and total size of the messages buffered for one ``newest=True`` subscriber. The buffer can hold
+# as many keys as a group retains by default, or ten 4K images.
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 # Subscriptions are limited, so that peers cannot exhaust this node's memory.
@@ -81,9 +81,9 @@ class LatestMessages:
         self.size = 0
 
     def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
-        """Add a message, and yield (message, cause) for each message that is lost as a result.
+        """Add a message. Yields ``(lost_message, cause)`` for each older message that is replaced or evicted.
 
-        Replacing a retained message with a newer one does not count as a loss.
+        A retained message (one that was kept for late subscribers) is replaced silently.
         """
         subject = subject_of(message)
         before = self.by_subject.get(subject)
@@ -117,8 +117,8 @@ class ConflationBuffer:
         self.node_id = node_id
         self.topic = topic
         self.priority = priority
-        # Messages from this agent are skipped. It is set when a local agent is the only subscriber, because an agent
-        # does not receive its own messages.
+        # An agent must not receive its own messages. So if the only subscriber is a local agent, this holds the agent's
+        # id, and the buffer skips that agent's messages.
         self.not_from: int | None = None
         self.waiting = LatestMessages()
         # This is true while the subscriber is ready for the next batch of messages.
@@ -131,9 +131,10 @@ class ConflationBuffer:
     def take_round(self) -> tuple[list[LatestMessage], int]:
         """Remove the next batch from the buffer, and return ``(messages, covered)``.
 
-        A batch is one large message, or enough small messages to fill a frame. If ``self.asked`` is not empty, the
-        batch has only messages that the subscriber asked for. The batch answers the first ``covered`` entries of
-        ``self.asked``.
+        A batch is one large message, or up to a frame of small messages.
+
+        The subscriber can request specific messages, which ``self.asked`` lists. The batch then has only those
+        messages. They might not all fit, so ``covered`` says how many entries of the list were processed.
         """
         asked = self.asked
         self.asked = []
@@ -186,7 +187,8 @@ class ConflatingPublisher:
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
         """Add or renew a subscription. Returns False if there are too many subscriptions.
 
-        The first batch after this call is sent without waiting for the subscriber to request it.
+        Messages from the agent ``not_from`` are skipped. The first batch of messages is sent automatically, and the
+        subscriber must request each later batch.
         """
         if (node_id, topic) not in self.buffers:
             if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
@@ -222,7 +224,7 @@ class ConflatingPublisher:
         return [buffers[0].node_id for buffers in self._buffers_of(group)]
 
     def waits_for(self, group: str, number: int) -> str | None:
-        """Return a node for which this message is still buffered, or None if there is none."""
+        """Return the id of a node to which message ``number`` of ``group`` has yet to be sent, or None."""
         buffers = (buffer for buffers in self._buffers_of(group) for buffer in buffers)
         waiting = ((buffer.node_id, one) for buffer in buffers for one in buffer.waiting.by_subject.values())
         return next((node_id for node_id, one in waiting if (one.group, one.number) == (group, number)), None)
@@ -251,7 +253,7 @@ class ConflatingPublisher:
                     lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
 
     def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[RetainedMessage]) -> None:
-        """Queue a group's retained messages for a subscriber, except those that a queued message supersedes."""
+        """Queue a group's retained messages for a subscriber, without replacing newer messages in the queue."""
         buffers = self.buffers[node_id, topic]
         messages = [
             LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, encoding=r.encoding)
@@ -350,7 +352,7 @@ class ConflatingPublisher:
         self._send_soon(buffer)
 
     def send_all(self) -> None:
-        """Send all buffered messages without waiting for requests, because this node is shutting down."""
+        """Send all buffered messages at shutdown, without waiting for the subscribers to ask for them."""
         self._is_leaving = True
         for (node_id, topic), buffers in self.buffers.items():
             self.subscribe(node_id, topic, buffers[0].not_from)

@@ -94,14 +94,15 @@ MAX_PATTERNS_PER_NODE: Final = 1_000
 # If at least this many topics have new messages in one loop iteration, their frames are batched and sent over the
 # links. That is cheaper than sending a packet for each topic on the PUB socket.
 MANY_TOPICS: Final = 8
-# A burst begins when a frame fills up with at least ``BURST_MESSAGES`` messages. The next frame may then grow up to
-# ``MAX_BURST_BYTES``. Larger frames save CPU time, because each frame wakes every subscriber. ``BURST_FRAMES`` such
-# frames must fit into the default flow control window, and into the transport's shared memory.
+# A busy publisher sends fewer, larger frames, to wake its subscribers less often. If a full frame has at least
+# ``BURST_MESSAGES`` messages, the next frame may grow to ``MAX_BURST_BYTES``.
+#
+# Keep ``BURST_FRAMES * MAX_BURST_BYTES`` within both the default flow control window and the transport's shared memory.
 BURST_MESSAGES: Final = 256
 BURST_FRAMES: Final = 8
 MAX_BURST_BYTES: Final = 512 * 1024
-# This is the minimum size that flow control counts for an urgent frame. Urgent frames may exceed the window by a fixed
-# number of bytes. Without a minimum, that allowance would let through a flood of tiny frames.
+# When the flow control window is full, urgent frames may still use a fixed number of extra bytes. Each urgent frame
+# counts as at least this size, so that a flood of tiny frames cannot fit into those bytes.
 URGENT_FRAME_BYTES: Final = 1024
 
 
@@ -116,7 +117,7 @@ class FlushBatch:
         self.timestamp = runtime.wall_ms()
         # The frames are keyed by the subscribing node's id.
         self.frames: dict[str, list[bytes]] = {}
-        # This is the free space on the fullest link that the batch uses.
+        # The batch may grow by this many bytes before it fills the congestion window of one of its links.
         self.room_bytes = MAX_NUMBER
 
     def open(self, node_id: str) -> bool:
@@ -136,7 +137,7 @@ class FlushBatch:
 
 
 class TopicFlusher:
-    """Flushes all topics that have new messages, once in each tick of the loop."""
+    """Flushes all topics that have new messages, once per event loop iteration."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._runtime = runtime
@@ -149,7 +150,7 @@ class TopicFlusher:
         self._due[topic] = None
 
     def send_now(self) -> None:
-        """Send the new messages to other nodes. Agents of this node still get them in the next tick."""
+        """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
         for topic in self._send_together([topic for topic in self._due if topic.pending_bytes]):
             topic.flush()
 
@@ -183,7 +184,7 @@ class TopicParts(Struct, frozen=True):
     conflating_publisher: ConflatingPublisher
     observers: ObserverFeeds
     flusher: TopicFlusher
-    # This maps each topic that may have unacknowledged messages to the time of its next check.
+    # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers.
     behind: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
 
@@ -230,10 +231,10 @@ class PublishedTopic(SendQueue):
         self.meter = TopicMeter()
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
-        # If the group has a retention, this keeps its latest messages for agents that join later.
+        # If retention is enabled, this stores the group's latest messages for agents that join later.
         self.retained: RetainedStore | None = None
-        # ``sender`` is the id of the agent whose messages are being collected in ``_payloads``, or -1. The fast path,
-        # ``append_plain``, adds further messages of that agent directly to the list.
+        # ``append_plain`` has a fast path for consecutive messages from one agent: it appends them to ``_payloads``.
+        # ``sender`` is that agent's id, or -1 while the fast path is off.
         self.sender = -1
         self._payloads: list[bytes] = []
         self._runtime = runtime
@@ -241,11 +242,12 @@ class PublishedTopic(SendQueue):
         # The next five fields describe the frame that is being built.
         self._record_groups: list[TopicRecordGroup] = []
         self._priority = NORMAL
-        self._options: BroadcastOptions | None = None  # set only for a frame with a single message
+        # A message that has options is always sent in a frame of its own.
+        self._options: BroadcastOptions | None = None
         # The trace headers and the encoding are those of the last entry of ``_record_groups``.
         self._trace: TraceHeaders | None = None
         self._encoding = BYTES
-        # These are the numbers of the last frame with at least HIGH priority, and of the last CRITICAL frame.
+        # This pair holds two sequence numbers: (latest HIGH or CRITICAL frame, latest CRITICAL frame).
         self._last_urgent = (0, 0)
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
         self._overdrawn_bytes = 0
@@ -279,7 +281,7 @@ class PublishedTopic(SendQueue):
         return Receipt(self, number)
 
     def end_plain(self) -> None:
-        """Keep the next message off the fast path, so that it is fully checked."""
+        """Turn off the fast path for the next message that is published."""
         self.sender = -1
 
     def append(
@@ -381,16 +383,15 @@ class PublishedTopic(SendQueue):
     def send_sealed(
         self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int, encoding: Encoding
     ) -> int:
-        """Send an end-to-end encrypted message in its own frame, which is marked as encrypted. Returns its number."""
+        """Send the end-to-end encrypted payload ``sealed`` in its own frame. Returns the message number."""
         message_id = f"{self.receipt_prefix}{self._next:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
     def flush_into(self, batch: FlushBatch) -> bool:
-        """Try to add this topic's pending frame to ``batch``. If this returns False, the caller must call ``end_tick``.
+        """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
 
-        This is a faster version of ``_send`` for small frames. It helps programs that publish single messages to many
-        topics, such as one topic per sensor.
+        Returns False if the frame must still be sent or delivered locally. The caller must then call ``end_tick``.
         """
         record_groups = self._record_groups
         machine = self.machine
@@ -450,8 +451,8 @@ class PublishedTopic(SendQueue):
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
         if (frame := self._send()) is not None:
-            # Queue the frame for local delivery even if no local agent is in the group. A queued frame holds credit
-            # until the next event loop iteration. So a task that publishes nonstop runs out of credit, and must yield.
+            # Queue the frame for local delivery even if there are no local subscribers. Queued frames use up credit,
+            # which forces a task that publishes in a tight loop to yield to the event loop.
             self._keep_here(frame)
 
     def _keep_here(self, frame: PublishedMessages) -> None:
@@ -462,8 +463,7 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        # Wake the tasks that wait for an acknowledgement or for credit. Testing ``_ticket`` first is only an
-        # optimization: it is 0 if no sender has ever waited.
+        # Wake any waiting tasks. ``_ticket`` is a cheap pre-check: it is 0 if no sender has ever waited for credit.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 
@@ -530,7 +530,7 @@ class PublishedTopic(SendQueue):
         return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
     def _offer_to_others(self, group: str, frame: PublishedMessages) -> None:
-        """Pass a frame on to wildcard subscribers, the store of retained messages, and ``newest=True`` subscribers."""
+        """Make a frame available to wildcard and ``newest=True`` subscribers. Retain its messages if configured."""
         parts = self._parts
         if not self.machine.was_published_to:
             for node_id in parts.patterns.matching(group):
@@ -660,17 +660,17 @@ class PublishedTopic(SendQueue):
         if len(data) <= LAST_CHUNK_BYTES:
             parts.large.send_repair(node_id, self.topic, data)
         elif not parts.unicast.is_too_large(node_id, len(data)):
-            # A page this large holds only one message. Send it under the negated message number. Otherwise, the
-            # subscriber could mistake the page for a duplicate of the original message.
+            # A page this large holds only one message. Large frames are identified by their message number. Negate the
+            # number, so that the subscriber does not mistake the page for a duplicate of the original frame.
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:
             parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
             parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
 
     def deliver_retained(self, agent_id: int, last: int) -> None:
-        """Deliver the last retained messages to a local agent.
+        """Deliver up to ``last`` of the most recent retained messages to a local agent.
 
-        This omits the agent's own messages, and messages that are still queued for normal delivery on this node.
+        The agent's own messages are skipped. So are messages that the agent is about to receive anyway.
         """
         mailbox = self._parts.mailboxes.get(agent_id)
         retained = self.retained
@@ -695,10 +695,10 @@ class PublishedTopic(SendQueue):
         return self.machine.has_subscribers
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the local agent that holds ``credit`` is blocking this topic.
+        """Whether a stalled local agent is blocking this topic's publishers. ``credit`` identifies the agent.
 
-        Two conditions must hold. The flow control window is full of messages that local agents have yet to handle. And
-        this agent has made no progress for ``wait_s`` seconds.
+        An agent is stalled after ``wait_s`` seconds without progress. Publishers are blocked when the unhandled
+        messages on this node fill the flow control window.
         """
         return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
 
@@ -714,8 +714,7 @@ class PublishedTopic(SendQueue):
     def _credit(self) -> int:
         """The number of bytes that flow control allows to be sent now.
 
-        Only urgent messages can make the result negative. They may exceed a full window by a limited amount: -1024
-        means that they have exceeded it by 1024 bytes.
+        The result can be negative, because urgent messages are allowed to exceed the flow control window.
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
@@ -736,7 +735,7 @@ class PublishedTopic(SendQueue):
         return number < self.machine.next_record and number < self.acked
 
     async def acknowledged(self, number: int) -> None:
-        """Wait until all subscribers have message ``number``. Lagging and departed subscribers are ignored."""
+        """Wait until the subscribers acknowledge message ``number``. Do not wait for stalled or departed ones."""
         if self.is_acknowledged(number):
             return
         self.check_open()
@@ -796,8 +795,7 @@ class BroadcastTopic(PublishedTopic):
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
 
-        Prefer the frames that ``BroadcastTrees`` has buffered. The subscriber may need them if it has only just
-        switched from spanning trees to PUB/SUB.
+        Frames that were sent along spanning trees may be buffered only in ``BroadcastTrees``, so prefer that buffer.
         """
         effects = super().repair(now, node_id, position)
         held = self._trees.held_from(position)

@@ -1,8 +1,9 @@
-"""Choosing among the agents with a capability, and retrying when one fails (docs/design/05-routing.md).
+"""Load balancing and failover among the agents that share a capability (docs/design/05-routing.md).
 
-``Chooser`` implements the strategies, ``Breaker`` skips agents that fail, ``AckTimer`` says when a node is late, and
-``RequestPlan`` asks a second agent where that is allowed. Nothing here sends or waits. Randomness and time are
-arguments.
+- ``Chooser`` implements the load-balancing strategies.
+- ``Breaker`` is a circuit breaker for agents that keep failing.
+- ``AckTimer`` detects overdue acknowledgements.
+- ``RequestPlan`` decides when to send a request to another agent.
 """
 
 from __future__ import annotations
@@ -173,7 +174,7 @@ class Target:
         self.weight = weight
         # The distance is 0 on this node, 1 on this machine, 2 in this zone, and 3 elsewhere.
         self.distance = distance
-        # This counts this node's requests and messages that await the agent's reply or acknowledgement.
+        # This counts the messages from this node that the agent has yet to answer or acknowledge.
         self.outstanding = 0
         # This is the agent's last reported count of waiting messages and running handlers.
         self.load = 0
@@ -362,9 +363,8 @@ MAX_ATTEMPTS: Final = 16
 # A slow request can be hedged: a copy is sent to another agent. Hedging stops at this many concurrent attempts, because
 # more copies would add load when the agents are already busy.
 MAX_AT_ONCE: Final = 2
-# When a node's acknowledgement is late, the request is also sent to another agent, up to this many concurrent attempts.
-# A handler that blocks the event loop delays acknowledgements too. Without this limit, one request to such a handler
-# would spread to every node.
+# If a node is slow to acknowledge a request, a copy is sent to another agent, up to this many concurrent attempts.
+# Without a limit, a request whose handler blocks the event loop would stall one node after another.
 MAX_WHILE_LATE: Final = 4
 
 
@@ -429,7 +429,7 @@ class RequestPlan:
         return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
-        """Ask one more agent, because no running attempt was acknowledged in time. The running attempts continue."""
+        """Send the request to one more agent. Call this when the acknowledgements of all attempts are overdue."""
         if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
         self._is_exhausted = False
@@ -451,7 +451,7 @@ class RequestPlan:
     def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
         """Record that there is no agent left to ask for this attempt."""
         del self._open[attempt]
-        # Nothing was sent, so do not count this attempt towards ``MAX_ATTEMPTS``. A new agent may still appear.
+        # Nothing was sent, so do not count this attempt towards ``MAX_ATTEMPTS``.
         self._asked -= 1
         self._is_exhausted = True
         self._hedge_at = None

@@ -65,8 +65,8 @@ class AttemptContext:
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None
-        # The job and each of its steps are replayed by separate tasks. This counts the tasks that are busy. A task is
-        # not busy while it waits for the job's code or for a cancellation.
+        # This counts the ``Driver`` tasks that are actively replaying the job or its steps. Cancellation uses the count
+        # to wait until interrupted steps have been replayed.
         self.busy_replays = 0
         # This lock lets only one ``context.input`` call ask for input at a time.
         self.question_lock = asyncio.Lock()
@@ -108,7 +108,7 @@ class AttemptContext:
             self.journal.flush_soon()
 
     def set_obstacle(self, owner: object, reason: str) -> None:
-        """Show in the job's status what an operation is waiting for, until ``clear_obstacle`` is called."""
+        """Show in the job's status why the job is waiting, until ``clear_obstacle(owner)`` is called."""
         self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
         self.journal.flush_soon(0.0)
 

@@ -50,7 +50,7 @@ class Unstorable(Exception):
 class Work(JobOperation):
     """An operation that can be executed, or restored from its recorded result."""
 
-    # The next four attributes are for steps. ``watch`` detects changes to the step's mutable arguments.
+    # The next four attributes are set only if the operation is a step.
     function: Callable[..., Any] | None = None
     step: Step | None = None
     arguments: dict[int | str, Any] | None = None
@@ -112,8 +112,8 @@ class Scope:
         if parent is None or step is None:
             self._names = Names(self.attempt.claim.record.uid)
         else:
-            # A step's idempotency keys and child job ids are derived from the string that is passed to ``Names``. Build
-            # that string as older zmesh versions did (storage format 4), so that running jobs survive an upgrade.
+            # Do not change the format of this string. The step's idempotency keys and child job ids are derived from
+            # it, and they must stay the same when zmesh is upgraded while a job is running.
             tries = (step.legacy_name or step.name).tries
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
@@ -132,13 +132,14 @@ class Scope:
             with self.attempt.output.capturing(self.id, title, self.is_replaying):
                 yield
         finally:
-            # Resetting fails if the task is being garbage collected, which happens in another context.
+            # If the task is garbage collected, this code runs in a different ``contextvars`` context. ``reset`` then
+            # raises ``ValueError``.
             with suppress(ValueError):
                 JOB_TASK.reset(task_token)
                 SCOPE.reset(scope_token)
 
     def close(self) -> None:
-        """Mark the job's or step's code as ended. Operations that are still running continue until the job ends."""
+        """Close the scope when its job or step function exits. Running operations continue until the job ends."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -151,13 +152,16 @@ class Scope:
             self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
-        """Derive a key from ``identity`` and the call order, without recording it. Child job ids are made this way."""
+        """Return a new id that a replay can reproduce, such as the id of a child job.
+
+        The id is a hash of ``identity`` and of the number of earlier calls with the same ``identity``.
+        """
         self._set_up()
         self._on_loop(self._announce)
         return self._names.take(identity).text
 
     def key_for(self, identity: bytes, operation: Work) -> str:
-        """Derive a key like ``next_key``, but from the operation's number in the history instead of the call order."""
+        """Return a reproducible id for ``operation``. Unlike ``next_key``, this does not depend on the call order."""
         return name_of(self._names.digest_of(identity), operation.name.occurrence).text
 
     def take_key(self, name: str) -> str:
@@ -180,8 +184,8 @@ class Scope:
         if key.is_alone:
             key.name = namesakes.take_next()
         else:
-            # Reuse the key that the history has for this task, if any. Otherwise, take the next unused key. While other
-            # tasks are busy, skip their recorded keys, because those tasks may still ask for them.
+            # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless
+            # all tasks are idle, choose a brand-new key, because another task may still need its old key.
             taken = namesakes.take(key.origin, task.number)
             key.name = taken or (namesakes.take_next() if self._tasks.is_idle else namesakes.take_new())
         self._on_loop(partial(self._note_key, key))
@@ -200,8 +204,8 @@ class Scope:
             self._journal.add_barrier()
 
     def _announce(self) -> None:
-        # Store the enclosing step's name now, because idempotency keys are derived from it. The keys then stay the
-        # same, even if a new version of the code names the step differently.
+        # If this scope belongs to a step, store the step's name in the job's history now. Idempotency keys are derived
+        # from that name, so later attempts must reuse it even if the job's code has changed.
         if self._recorder.announce():
             self._journal.flush_soon(0.0)
 
@@ -221,7 +225,7 @@ class Scope:
         return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
-        """Record ``data``, which a later attempt needs to resume the operation. Also record any changed arguments."""
+        """Save an unfinished operation's progress (``data``), so that a later attempt can resume the operation."""
         self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
@@ -324,7 +328,7 @@ class Scope:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Release the concurrency slot while the job waits, as in a retry's backoff. The wait is not recorded."""
+        """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
         self._set_up()
         owner = object()
         self._slot.hold()
@@ -344,7 +348,7 @@ class Scope:
             self._slot.release()
         if others and isinstance(owner, JobOperation):
             owner.is_alone = False
-        # An operation that was running alone now overlaps with ``owner``.
+        # If exactly one operation was already running, it is no longer alone.
         if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):
             first.is_alone = False
         self._driver.open[owner] = None
@@ -389,8 +393,8 @@ class Scope:
         """
         name = operation.name.text
         if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
-            # Older histories (storage format 4) list operations by ``legacy_name``. Ignore that name here, because it
-            # belongs to a failed operation of another task.
+            # ``legacy_name`` finds the operation in histories written by older zmesh versions. Here, it would wrongly
+            # treat this call as a retry of another task's failed call, so do not use it.
             operation.legacy_name = None
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
@@ -417,9 +421,9 @@ class Scope:
         return entry
 
     def _inherit(self, operation: Work, late: Entry) -> None:
-        """Reuse the result in ``late`` if the arguments match.
+        """Reuse the result of an earlier try of the operation, if that try had the same arguments.
 
-        ``late`` records an earlier try of the operation, which finished after the job had stopped waiting for it.
+        ``late`` is the history entry of that try. The try finished too late, for example after a timeout.
         """
         operation.alias = late.alias
         operation.is_counted = True
@@ -442,7 +446,10 @@ class Scope:
         return None, None
 
     def _block_for(self, operation: Work, missing: str) -> None:
-        """Block the job, because it needs exception details that were not recorded. This method is thread-safe."""
+        """Mark the job as blocked, because the replay cannot fully recreate the exception that ``operation`` raised.
+
+        ``missing`` describes the part of the exception that was not recorded. This method is thread-safe.
+        """
         if self.attempt.may_diverge or self._lifecycle.is_over:
             return
         reason = encodable(
@@ -483,10 +490,10 @@ class Scope:
         return value
 
     def _note_start(self, operation: Work) -> None:
-        """Record the start of an operation that may depend on a race between timers or tasks.
+        """Record the start of an operation if timing may have decided that it runs.
 
-        Without that entry, the race could end differently in a replay. The job would then take another branch, although
-        the operation has already had side effects.
+        For example, a job may run a step only because a timeout expired. A replay must take the same branch, because
+        the step may already have had side effects.
         """
         is_raced = self._recorder.note_wakeups() or operation.is_shared
         if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
@@ -494,9 +501,9 @@ class Scope:
             self._journal.add_barrier()
 
     async def _outcome_of(self, operation: Work) -> tuple[EntryOutcome, bytes, Any]:
-        """Run an operation, and return the kind of outcome, its encoded form, and the result or exception.
+        """Run an operation, and return ``(outcome, encoded_value, value)``. The value is a result or an exception.
 
-        Raises ``MessageTooLarge`` if the history has no room even for an error.
+        Raises ``MessageTooLarge`` if the job's history is too full to record even an error.
         """
         self._journal.check_room(0, is_new_step=False)
         try:
@@ -520,7 +527,7 @@ class Scope:
         except asyncio.CancelledError as error:
             if self._lifecycle.is_over or is_cancelled():
                 raise
-            # The operation was not cancelled itself, but awaited a task that was. That counts as a failure.
+            # This error comes from a cancelled task that the operation awaited. Treat it as an ordinary failure.
             outcome = EntryOutcome.ERROR
             failure = as_failure(error)
             failure.__cause__ = error
@@ -546,7 +553,7 @@ class Scope:
             operation.is_counted = False
 
     def _abandon(self, operation: Work, error: BaseException) -> None:
-        """Record that the job's code has stopped waiting for an operation, as after a timeout or a lost race."""
+        """Record that the job's code has stopped waiting for an operation, for example because of a timeout."""
         entry = operation.entry
         position = self._recorder.position()
         if self._driver.forget(operation):
@@ -602,7 +609,10 @@ class Scope:
             operation.changes = operation.watch.record(self._room_for_changes(outcome_bytes))
 
     def _update_changes(self, operation: Work) -> None:
-        """Record the step's arguments again if other steps changed them while its outcome was being stored."""
+        """Update the argument changes in a finished step's history entry.
+
+        A concurrent step may have modified a shared argument while the entry was being written.
+        """
         entry = operation.entry
         if operation.watch is None or entry is None:
             return
@@ -622,8 +632,8 @@ class Scope:
                 f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        # Later changes to the arguments are stored relative to a snapshot. Update the snapshot only if the step
-        # succeeded, because a retry of the job may drop a failed step from the history.
+        # Keep concurrent steps from recording the same argument changes again. Skip this if the step failed: a retry
+        # may delete its history entry, and the changes would then be recorded nowhere.
         if entry.outcome is EntryOutcome.RESULT:
             operation.watch.advance()
 
