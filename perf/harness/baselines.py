@@ -245,9 +245,10 @@ def subscribe_on_loop(channel: Channel, job: Job) -> None:
 
 # -- request and reply -------------------------------------------------------------------------------------------------
 
-# As in zmesh, the event loop watches the socket's descriptor with ``add_reader``, because ``zmq.asyncio`` takes 50%
-# longer. The descriptor is edge-triggered, and any call on the socket may consume an event. Each callback therefore
-# reads until ``Again``, and code that sends outside a callback checks the socket before the loop sleeps.
+# Like zmesh, these programs watch the socket's descriptor with ``add_reader``. Using ``zmq.asyncio`` takes 50% longer.
+#
+# The descriptor is edge-triggered, so each callback must read until ``Again``. A ``send`` can also swallow the
+# notification of an incoming message. Code that sends outside a callback must therefore check for messages afterwards.
 
 # These are plain integers, because combining pyzmq's enum flags costs 700 ns per call.
 NOBLOCK = int(zmq.NOBLOCK)
@@ -274,7 +275,7 @@ def echo_blocking(channel: Channel, job: Job) -> None:
 
 
 def request_blocking(channel: Channel, job: Job) -> None:
-    """Time one request at a time from a blocking DEALER."""
+    """Measure the latency of sequential requests, using a blocking DEALER."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         _round_trips(socket, job, job.warmup)
@@ -361,7 +362,7 @@ async def _serve_echo(socket: RawSocket, channel: Channel) -> None:
 
 
 def request_window(channel: Channel, job: Job) -> None:
-    """Keep ``job.in_flight`` requests open from an ``add_reader`` callback, and only count the replies."""
+    """Measure throughput with ``job.in_flight`` concurrent requests, using a callback instead of futures."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
         run_on_loop(job.loop, _measure_requests(_WindowClient(socket, job), channel, job))
@@ -375,7 +376,7 @@ def request_futures(channel: Channel, job: Job) -> None:
 
 
 def request_on_loop(channel: Channel, job: Job) -> None:
-    """Time one request at a time from a DEALER on an event loop."""
+    """Measure the latency of sequential requests, using a DEALER on an event loop."""
 
     async def round_trips(client: _FutureClient) -> None:
         client.listen()
@@ -455,8 +456,8 @@ class _WindowClient:
 class _FutureClient:
     """A client that matches each reply to a future by its request id.
 
-    All requests have the same timeout, so the futures are ordered by deadline, and one sweep per second expires them.
-    Wrapping each request in ``asyncio.timeout`` would cost a third of the throughput.
+    One task checks for timed-out requests every second. Wrapping each request in ``asyncio.timeout`` instead would cost
+    a third of the throughput.
     """
 
     def __init__(self, socket: RawSocket, job: Job) -> None:

@@ -1,7 +1,7 @@
-"""The crash test of ``perf/durable.py --queue``, which kills five nodes of a queue group in turn.
+"""The crash test of ``perf/durable.py --queue``. It kills and restarts the five nodes of a queue group, one at a time.
 
-Every node publishes and consumes. Each message must take effect exactly once: all handlers commit to one SQLite file,
-with ``zmesh.once``.
+Every node publishes and consumes. Each message must take effect exactly once. To check this, all handlers record their
+messages in one SQLite file, using ``zmesh.once``.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class _Nodes:
             process.ask(START_S)
 
     def restart(self, number: int) -> None:
-        """Restart a killed node, with a new range of message numbers."""
+        """Restart a killed node. The new process numbers its messages from an unused range, to keep them unique."""
         job = self._jobs[number]
         self._jobs[number] = dataclasses.replace(job, count=job.count + NODES)
         self.processes[number].__exit__(None, None, None)
@@ -88,7 +88,7 @@ class _Nodes:
 
 
 def run(messages: int, seed: int, loop: str) -> int:
-    """Kill the nodes in turn until all messages are handled. Return 1 if any was lost or applied twice."""
+    """Kill and restart nodes until all messages are handled. Return 1 if a message was lost or applied twice."""
     rng = random.Random(seed)
     with tempfile.TemporaryDirectory(prefix="zmesh-soak-") as home:
         started = time.monotonic()

@@ -96,19 +96,22 @@ class ClientRights:
         return ""
 
     def may(self, act: str, target: str | int) -> bool:
-        """Whether the action is allowed. This records no refusal, so it suits filtering what a client can see."""
+        """Return whether the action is allowed. Unlike ``decide``, this method does not record refusals."""
         return self._node_may(act, target)
 
     def _node_may(self, act: str, target: str | int) -> bool:
-        """Whether the gateway's node may perform the action. Only subscriptions need this check.
+        """Return False for a subscription that the policy forbids to the gateway's node, and True for anything else.
 
-        The node authorizes a subscription only when it begins. Without this check, a client would keep receiving
-        messages from the node's own agents after a new policy has forbidden the subscription.
+        The node checks other actions itself, but checks a subscription only at the start. This method lets the gateway
+        end a running subscription when a new policy forbids it.
         """
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
-        """Raise ``Refused`` if the action is forbidden. A policy that is not enforced only counts the violation."""
+        """Raise ``Refused`` if the action is forbidden.
+
+        During a dry run of a policy (``zmesh policy observe``), violations of that policy are only counted.
+        """
         if not self._node_may(act, target):
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
@@ -245,7 +248,8 @@ class Caller(ClientRights):
             try:
                 self.network.check_roles(roles, zmesh.security.Act(act), target, who=f"token {self.name}")
             except Refused as error:
-                self._record(error, "policy")  # The node writes the audit entry itself.
+                # ``check_roles`` has already written this refusal to the audit log.
+                self._record(error, "policy")
                 raise
         if act == SUBSCRIBE:
             super().decide(act, target)
@@ -377,7 +381,7 @@ class AuthorizedRequest:
         if self.refusal is not None:
             return
         self.refusal = error
-        # Do not cancel the current task. It got here by checking its own token, and that check will raise the error.
+        # If the request's own task has detected the invalid token, do not cancel the task: it raises the error itself.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
 
@@ -422,8 +426,8 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
 class TokenValidator:
     """Authenticates tokens, and notifies each ``Caller`` when its token expires or is revoked.
 
-    Tokens are stored in a file on the gateway's machine, and ``zmesh token`` can change that file at any time. Active
-    requests check the file before each action. This class polls the file for idle callers, such as waiting subscribers.
+    Tokens are stored in a file on the gateway's machine, and ``zmesh token`` can change that file at any time. Requests
+    check the file before each action. A waiting subscriber performs no actions, so this class also polls the file.
     """
 
     def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:
@@ -477,7 +481,7 @@ class TokenValidator:
         raise error
 
     def watch(self, caller: Caller) -> dict[Caller, None]:
-        """Check a caller's token every ``TOKEN_POLL_S``, until the caller removes itself from the returned dict."""
+        """Recheck the token of ``caller`` periodically. To stop, delete ``caller`` from the returned dict."""
         self._watched[caller] = None
         if self._poll_timer is None:
             self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)
@@ -494,7 +498,7 @@ class TokenValidator:
         try:
             known = self.known()
         except KeystoreError:
-            # Treat all tokens as invalid. New requests fail too, and their error explains why.
+            # The token file is unreadable, so treat all tokens as invalid. New requests will report the error.
             known = {}
         at_ms = now_ms()
         for caller in list(self._watched):

@@ -1,8 +1,8 @@
 """Broadcasts along spanning trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
-A *wide* mesh has too many nodes for each to subscribe to all others, so it uses the trees. A small mesh uses PUB/SUB.
-Nodes do not all switch at the same moment, so a peer that switches early can miss broadcasts. Each node therefore
-buffers its latest broadcasts even while its trees are off.
+A small mesh broadcasts with PUB/SUB. A *wide* mesh has too many nodes for each to subscribe to all others, so it uses
+the trees. As a mesh grows, its nodes switch to the trees at different moments, and can miss broadcasts in between. To
+be able to resend those broadcasts, each node buffers its latest ones even while it uses PUB/SUB.
 
 In a wide mesh, a node's trees are *dormant* until the node sends or hears of a broadcast. Until then, the node answers
 handshakes (*greetings*) from its neighbours, but opens no connections itself.
@@ -52,13 +52,13 @@ from zmesh.transport.interfaces import BroadcastSigning
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
-# The handshake messages HELLO and ANSWER make a new node skip all earlier broadcasts. This maps each of the two to an
-# equivalent message that does not cause skipping.
+# A new node that receives the handshake message HELLO or ANSWER ignores all earlier broadcasts. If the node must get
+# those broadcasts too, it is sent the substitute message from this table.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
-# The first connections to neighbours get this timeout, which allows for all nodes of the mesh connecting at once.
+# This is the timeout for the first connections to neighbours. It is long, because all nodes may be connecting at once.
 FIRST_TRY_S: Final = 3.0
-# A new member waits this long for a neighbour to contact it. Neighbours connect only after the mesh's first broadcast,
-# so silence means that no node has broadcast yet.
+# This is how long a new node waits to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in
+# use. If none makes contact in time, the new node assumes that nothing has been broadcast yet.
 GREETED_S: Final = 10.0
 
 
@@ -93,7 +93,7 @@ class BroadcastTrees:
         self.signer = signer
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
-        # A node that is configured to run its timers less often when idle gets proportionally longer timeouts.
+        # Scale the timeouts below if the node's timers are configured to run less often than the default.
         self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S
         self._overlay = Overlay(
             runtime.node_id,
@@ -108,8 +108,7 @@ class BroadcastTrees:
         # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
         # node that joins later skips the broadcasts from before it joined.
         self._first_receivers: dict[str, None] = {}
-        # This is the deadline for hearing of broadcasts that were sent before this node joined. After the deadline, the
-        # node assumes that there were none, and expects every broadcast from the first one on.
+        # Until this time, the node waits to learn whether anything was broadcast before it joined (see ``GREETED_S``).
         self._new_until = 0.0
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
@@ -117,8 +116,8 @@ class BroadcastTrees:
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
-        # A broadcast cannot be verified until its publisher's certificate arrives. This maps each such publisher to the
-        # neighbour that forwarded the broadcast. ``add_member`` asks that neighbour to send the broadcast again.
+        # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
+        # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
         self._unverified: dict[str, str] = {}
         # This is the flow control credit of the frame that is currently being received or published.
         self._credit: SharedCredit | None = None
@@ -128,7 +127,7 @@ class BroadcastTrees:
     # -- members of the mesh -------------------------------------------------------------------------------------------
 
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
-        """Add a node, or its new incarnation."""
+        """Add a node that has joined the mesh or restarted."""
         before = self._members.get(node_id)
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
@@ -136,8 +135,8 @@ class BroadcastTrees:
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
         if self._first_receivers and node_id not in self._first_receivers:
-            # The member joined after the mesh's first broadcast, so it should skip the earlier broadcasts. The state
-            # machine cannot tell a neighbour to skip while ``machine.is_new`` is set, so clear that flag.
+            # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
+            # The state machine sends such a handshake only after ``settle`` has cleared its ``is_new`` flag.
             self.machine.settle()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
@@ -182,21 +181,20 @@ class BroadcastTrees:
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
-        """Mark this node as a client.
+        """Mark this node as a client, which connects to its neighbours even before any node has broadcast.
 
-        No node picks a client as a neighbour. A client therefore opens its own connections, without waiting for the
-        mesh's first broadcast.
+        Other nodes never choose a client as a neighbour, so a client cannot wait to be contacted.
         """
         self._is_client = True
 
     def _wake(self, now: float) -> None:
-        """Connect to the neighbours when the mesh's first broadcast is sent, and record which members must get it."""
+        """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
         self._is_dormant = False
         self._first_receivers = dict.fromkeys(self._members)
         self._reconcile_neighbours(now)
 
     def turn_off(self) -> None:
-        """Stop using the trees: the mesh is small, and broadcasts of other nodes come by PUB/SUB from now on."""
+        """Switch broadcasts from the trees back to PUB/SUB, because the mesh has become small."""
         self.is_on = False
         now = self._runtime.clock()
         for node_id in list(self._neighbours):
@@ -216,7 +214,7 @@ class BroadcastTrees:
     # -- broadcasts of this node ---------------------------------------------------------------------------------------
 
     def publish(self, count: int, data: bytes) -> None:
-        """Send a frame of ``count`` broadcasts along the trees. The caller has also sent it on the PUB socket."""
+        """Send ``data``, an encoded frame of ``count`` broadcasts, along the trees."""
         machine = self.machine
         if machine.own.incarnation != self._runtime.incarnation:
             machine.set_incarnation(self._runtime.incarnation)
@@ -236,10 +234,7 @@ class BroadcastTrees:
 
     @property
     def delivered(self) -> int:
-        """The number of this node's oldest unacknowledged broadcast.
-
-        If the neighbours have acknowledged everything, this is the number of the next broadcast.
-        """
+        """The sequence number below which all of this node's broadcasts have been acknowledged."""
         undelivered = self._own.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
@@ -308,7 +303,7 @@ class BroadcastTrees:
             self._wake(now)
 
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
-        """Whether the frame has its publisher's signature. Duplicates pass unchecked, and are dropped later."""
+        """Verify a frame's signature. Returns True for any duplicate, because the state machine drops duplicates."""
         if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
             return True
         member = self._members.get(frame.origin)
@@ -390,7 +385,7 @@ class BroadcastTrees:
         return self._overlay.next_deadline() if self._is_client or not self._is_dormant else None
 
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
-        """Drop a neighbour that is unreachable, pause sending to one that lags, and resume once it has room."""
+        """Drop the neighbour if it is unreachable. Pause sending if it is too slow, and resume when it recovers."""
         if neighbour.is_over or neighbour.unreached_s(now) > self._overlay.try_s:
             self._overlay.down(now, node_id)
             self._remove(now, node_id)
@@ -419,7 +414,7 @@ class BroadcastTrees:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
-                # Deliveries occur only while a frame is being processed, and ``_credit`` belongs to that frame.
+                # ``receive`` or ``publish`` has set ``_credit`` to the flow control credit of the current frame.
                 if self._credit is not None:
                     self._deliver(effect.frame, self._credit)
             else:
@@ -502,15 +497,15 @@ class SharedCredit:
             self._release(self._size)
 
     def is_held_after_input(self) -> bool:
-        """Drop the initial reference, and return whether other references remain.
+        """Drop the reference that this object was created with, and return whether other references remain.
 
-        If none remain, the caller must give the credit back to the sender. Unlike ``release``, this method does not.
+        This method never gives the credit back to the sender. The caller must do so if the result is False.
         """
         self._holders -= 1
         return self._holders > 0
 
 
-# An agent counts as stalling broadcasts only if its unhandled messages fill at least 1/8 of the flow control window.
+# An agent is treated as a slow consumer only if its backlog is at least the flow control window divided by this number.
 HELD_WINDOW_DIVISOR: Final = 8
 
 
@@ -521,7 +516,7 @@ class DeliveredFrame:
     serves_other_nodes = True
 
     def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
-        """``max_bytes`` is the backlog size at which an agent can be considered stuck (see ``is_held_up``)."""
+        """``max_bytes`` is the backlog size above which ``is_held_up`` checks whether an agent is making progress."""
         self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
@@ -535,14 +530,14 @@ class DeliveredFrame:
             self._credit.hold()
 
     def release(self, size: int) -> None:
-        """Note that a mailbox has finished with ``size`` bytes, and release the credit when none are left."""
+        """Record that an agent has handled ``size`` bytes. Release the credit once all agents have finished."""
         self._held_bytes -= size
         if self._is_held and self._held_bytes <= 0:
             self._is_held = False
             self._credit.release()
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
-        """Whether the agent's backlog is at least ``max_bytes``, and it has finished no message for ``wait_s``."""
+        """Whether the agent that holds ``credit`` has a large backlog, and has made no progress for ``wait_s``."""
         return credit.consumer.held_bytes >= self._max_bytes and now - credit.consumer.progress_at >= wait_s
 
 
@@ -563,7 +558,7 @@ class OwnFrame:
         self._waiting = 0
         # These links have sent the frame and await an acknowledgement. Each value is the record number on that link.
         self._sent: dict[Outbox, int] = {}
-        # These links are no longer waited for, but a late acknowledgement from one of them still counts.
+        # The node has stopped waiting for these links. A late acknowledgement on one still sets ``_has_any_ack``.
         self._given_up: dict[Outbox, int] = {}
         self._has_any_ack = False
 
@@ -599,7 +594,7 @@ class OwnFrame:
 
 
 class OwnBroadcasts:
-    """This node's frames that are on their way to neighbours, oldest first."""
+    """Tracks the frames that this node has broadcast, until its neighbours acknowledge them."""
 
     def __init__(self, window_bytes: int, progressed: Callable[[], None]) -> None:
         self._window_bytes = window_bytes
@@ -609,7 +604,7 @@ class OwnBroadcasts:
         self._held_bytes = 0
 
     def add(self, first: int) -> None:
-        """Add a frame that is about to be sent."""
+        """Start tracking the frame that begins with message number ``first``."""
         self._frames[first] = OwnFrame(first)
 
     def get(self, first: int) -> OwnFrame | None:
@@ -617,7 +612,7 @@ class OwnBroadcasts:
         return self._frames.get(first)
 
     def credit_for(self, size: int) -> SharedCredit:
-        """Add ``size`` to ``waiting_bytes``, and return a credit whose last release subtracts ``size`` again."""
+        """Count ``size`` bytes in ``waiting_bytes`` until the returned credit is fully released."""
         self._held_bytes += size
         return SharedCredit(size, self._release)
 
@@ -627,20 +622,20 @@ class OwnBroadcasts:
 
     @property
     def waiting_bytes(self) -> int:
-        """The bytes that are queued for neighbours.
+        """The number of bytes that are queued for neighbours. Publishers wait while this value is too high.
 
-        Once ``MAX_FRAMES`` frames are unacknowledged, this reports a full flow control window instead, to block
-        publishers.
+        Publishers must also wait once ``MAX_FRAMES`` frames are unacknowledged. In that case, the value is the size of
+        the whole flow control window.
         """
         return self._held_bytes if len(self._frames) < MAX_FRAMES else self._window_bytes
 
     @property
     def undelivered(self) -> int | None:
-        """The number of the oldest broadcast that is not fully acknowledged, or None if there is none."""
+        """The sequence number of the oldest broadcast that is not fully acknowledged, or None if there is none."""
         return next(iter(self._frames), None)
 
     def lost(self, link: Outbox) -> None:
-        """Stop waiting for a neighbour that is gone, or accepts nothing."""
+        """Stop waiting for acknowledgements on ``link``, because the neighbour is gone or stalled."""
         for frame in self._frames.values():
             frame.lost(link)
 
@@ -653,7 +648,7 @@ class OwnBroadcasts:
             self._progressed()
 
     def clear(self) -> None:
-        """Stop waiting for all neighbours."""
+        """Forget all frames, without waiting for their acknowledgements."""
         self._frames.clear()
         self._progressed()
 
@@ -685,7 +680,7 @@ class NeighbourLink:
         self._unreached_at: float | None = None
 
     def push(self, payload: bytes, credit: SharedCredit | None, own: OwnFrame | None) -> None:
-        """Send a message, after the earlier ones."""
+        """Send a message now if possible, or else add it to the queue."""
         if own is not None:
             own.waits()
         link = self.link

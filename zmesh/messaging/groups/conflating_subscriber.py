@@ -72,8 +72,8 @@ REFRESH_TIMEOUT_S: Final = 0.25
 # The estimated round-trip time to a publisher shrinks by this factor with each batch that brings no new measurement.
 # Otherwise, one slow reply would inflate the estimate forever.
 RTT_DECAY: Final = 0.8
-# A ``newest=True`` message normally waits outside the mailbox until the agent is free. Once this many other messages
-# have gone first, it is put into the mailbox anyway, so that it does not starve.
+# A ``newest=True`` message is held back while its agent is busy. To prevent starvation, at most this many other
+# messages may overtake it. The message then enters the mailbox even if the agent is still busy.
 MAX_PASSED_OVER: Final = 2
 
 
@@ -103,11 +103,10 @@ class ConflatedFeed:
         # While a request for newer messages is unanswered, this lists the requested (group, sender, key) tuples.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
-        # This is the estimated round-trip time to the publisher. A message that is younger than this never counts as
-        # stale, because fetching a newer message would take too long.
+        # This is the estimated round-trip time to the publisher. A message counts as fresh for at least this long.
         self.rtt_s = 0.0
-        # This is the normal transit time from the publisher, including any offset between the two clocks. If a batch
-        # takes longer to arrive, the extra time counts as the age of its messages.
+        # This is the usual difference between a batch's send time (publisher's clock) and arrival time (local clock).
+        # If a batch takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
         self.delay_ms = 0
 
 
@@ -118,7 +117,7 @@ class PendingLatest:
 
     def __init__(self) -> None:
         self.waiting = LatestMessages()
-        # For each waiting message, this is the last time at which the publisher was known to have no newer message.
+        # This records when each waiting message was last known to be the publisher's newest.
         self.fresh_at: dict[Subject, float] = {}
 
 
@@ -169,7 +168,7 @@ class ConflatingSubscriber:
         # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
         # ``FAIRNESS_INTERVAL``, the lowest priority goes first, to prevent starvation.
         self._overtaken = 0
-        # This is true while delivery is paused, because the publisher was asked whether it has a newer message.
+        # This is true while delivery waits for the publisher to answer a request for newer messages.
         self._awaits_refresh = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -184,7 +183,8 @@ class ConflatingSubscriber:
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
         """Queue messages for the agent. Each replaces any older message with the same group, sender and key.
 
-        Even if ``messages`` is empty, this subscriber requests the publisher's next batch once the agent is ready.
+        The age of the messages is measured from the time ``fresh_at``. Once the agent is ready for more, this
+        subscriber requests the publisher's next batch, even if ``messages`` was empty.
         """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
@@ -240,7 +240,10 @@ class ConflatingSubscriber:
     # -- to the agent --------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Deliver as many messages as the agent can take, by priority. Call this from a loop callback, not a task."""
+        """Deliver as many messages as the agent can take, in order of priority.
+
+        The mailbox requires that this runs in an event loop callback, outside any asyncio task.
+        """
         self._awaits_refresh = False
         for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
             by_feed = self._pending[priority]
@@ -295,9 +298,9 @@ class ConflatingSubscriber:
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
     def _ensure_fresh(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
-        """Return whether the message that is queued under ``subject`` can be delivered now.
+        """Return whether the message for ``subject``, a (group, sender, key) tuple, can be delivered now.
 
-        If the message is stale, this method asks the publisher for a newer one. The result is then False until the
+        If the message is stale, this method asks the publisher for a newer one. It then returns False until the
         publisher replies or the request times out.
         """
         now = self._runtime.clock()
@@ -405,7 +408,7 @@ class ConflatingSubscribers:
         self._by_agent: dict[int, ConflatingSubscriber] = {}
         self.by_topic: dict[bytes, dict[ConflatingSubscriber, None]] = {}
         self._index: WildcardIndex[bytes] = WildcardIndex()
-        # This has the state of each subscription, by publishing node, and then by topic and priority.
+        # ``_feeds[node_id][topic, priority]`` is the state of a subscription to one publishing node.
         self._feeds: dict[str, dict[tuple[bytes, int], ConflatedFeed]] = {}
         unicast.register(ConflatedRound, self._receive)
 
@@ -449,8 +452,8 @@ class ConflatingSubscribers:
     def _on_members_changed(self, topic: bytes) -> None:
         """Update a subscription after an agent has joined or left it.
 
-        A publisher may still be waiting for a departed agent to request more messages. So this method wakes the
-        remaining subscribers, and one of them sends the request.
+        A publisher sends its next batch only on request, and an agent may have left before making that request. This
+        method wakes the remaining subscribers, so that one of them requests the batch.
         """
         subscribers = self.by_topic[topic]
         self._own.subscribe(
@@ -575,10 +578,10 @@ class ConflatingSubscribers:
             subscriber.confirm(feed, confirmed, now)
 
     def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
-        """Whether the agent should get the message through this subscription.
+        """Whether the agent should get the message through its subscription to ``topic``.
 
-        If several of the agent's subscriptions match the group, only the oldest delivers. Each subscription fetches its
-        batches independently, so using them all could deliver messages out of order.
+        Several of the agent's subscriptions can match the same message. Only the oldest subscription is used. Each
+        subscription fetches messages independently, so using several could deliver messages out of order.
         """
         if message.is_retained:
             return subscriber.topics[topic] > 0
@@ -614,7 +617,11 @@ class ConflatingSubscribers:
     def _filter_for(
         self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
     ) -> list[LatestMessage]:
-        """Filter out messages that the agent sent itself, or already gets by a subscription without ``newest=True``."""
+        """Return the messages that the agent should receive.
+
+        The agent's own messages are left out. So are messages of groups that it has also joined without
+        ``newest=True``, which would otherwise arrive twice.
+        """
         agent_id = subscriber.agent_id
         is_received_by = self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None

@@ -65,7 +65,7 @@ CONFLATED: Final = b"n"[0]
 def topic_of(group: str | None) -> bytes:
     """Return the PUB/SUB topic for a group name or a wildcard pattern. None gives the broadcast topic.
 
-    A pattern's topic carries no messages. A node subscribes to that topic to ask a publisher for all matching groups.
+    Messages are always published on a group's topic. A pattern's topic only tells publishers which groups a node wants.
     """
     if group is None:
         return BROADCAST_TOPIC
@@ -109,7 +109,7 @@ class PublishedMessages(Struct, gc=False):
 
     @property
     def is_durable(self) -> bool:
-        """Whether this is a copy of a durable message. Publishers send such copies only for older versions of zmesh."""
+        """Whether this is a PUB/SUB copy of a durable message. Only subscribers with an older zmesh need the copy."""
         return self.options is not None and self.options.message_type < SEALED
 
 
@@ -183,7 +183,7 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
     return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
-# Messages wait this long for their sender to appear in the registry. Heartbeats announce a new agent within 3 s.
+# A message waits at most this long for its sending agent to appear in the registry, which normally takes under 3 s.
 UNKNOWN_S: Final = 5.0
 
 
@@ -296,9 +296,9 @@ class LocalMembers:
         return [topic for topic, members in self._members.items() if agent_id in members]
 
     def retained_wanted(self, topic: bytes) -> dict[int, int]:
-        """Return how many retained messages of a topic each of its local receivers has requested, by agent id.
+        """Map the id of each agent that receives ``topic`` to the number of retained messages that the agent wants.
 
-        An agent that has joined several matching patterns gets the largest number that it has asked for.
+        If several of an agent's subscriptions match the topic, the largest number is used.
         """
         group = group_of(topic) or ""
         wanted = dict(self._members.get(topic, ()))
@@ -326,8 +326,8 @@ class LocalMembers:
         Returns the number of bytes that the agents have yet to handle. ``source.release`` is called as the agents
         handle those bytes.
 
-        ``replays`` has the agents that must get their retained messages first. Set ``is_own`` if this node published
-        the frame, so that the sending agent is skipped.
+        ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
+        agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
         """
         if frame.options is not None or self._runtime.access.policy is not None:
             opened = self._open(origin, frame)
@@ -379,7 +379,7 @@ class LocalMembers:
         return held
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
-        """Yield a frame's messages for an observer, after the same decryption and policy checks as in ``deliver``."""
+        """Yield a frame's messages to a tool such as ``zmesh listen``, after decryption and policy checks."""
         opened = self._open(origin, frame)
         if opened is None or frame.is_durable:
             return
@@ -448,7 +448,7 @@ class LocalMembers:
             self._on_missed[agent_id] = callback
 
     def report_missed(self, topic: bytes, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
-        """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
+        """Tell the subscribers of ``topic`` that they have missed ``count`` messages, starting at number ``first``."""
         for agent_id in self._receivers_of(topic):
             self._notify_missed(agent_id, origin, first, count, was_forbidden)
 
@@ -465,14 +465,14 @@ class LocalMembers:
             logger.exception("the on_missed callback of agent %d raised an exception", agent_id)
 
     def count(self, topic: bytes) -> int:
-        """How many agents here receive a topic."""
+        """Return the number of local agents that receive ``topic``."""
         return len(self._mailboxes if topic == BROADCAST_TOPIC else self._members_of(topic))
 
     def _receivers_of(self, topic: bytes) -> Sequence[int]:
         return list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
 
     def _members_of(self, topic: bytes) -> Sequence[int]:
-        """The agents that receive a topic, each once."""
+        """Return the ids of the agents that subscribe to ``topic``, without duplicates."""
         found = self._found.get(topic)
         if found is None:
             if len(self._found) >= MAX_FOUND:

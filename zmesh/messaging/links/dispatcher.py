@@ -51,9 +51,8 @@ STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
 
-# A record receiver processes a batch of records. Its third argument is the flow control credit that each record uses,
-# in bytes. It returns how many records it has not finished with, and later releases their credit to the
-# ``CreditWindow``.
+# This callback handles a group of records, and returns how many are still in progress. The ``int`` argument is the
+# credit per record, in bytes. When a record finishes later, its credit must be released to the ``CreditWindow``.
 RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
 # This callback takes a peer's node id, a list of topic control messages, and a list of retransmitted frames.
 TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
@@ -75,8 +74,8 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self.requests = requests
         self.full_mailboxes = FullMailboxes()
-        # These callbacks get ``(node_id, error, below)`` when a session is lost. Requests with a record number less
-        # than ``below`` will get no reply. If ``below`` is None, that applies to all requests to the node.
+        # Each callback is called as ``callback(node_id, error, below)`` when a session is lost. It should fail the
+        # requests to that node whose record number is less than ``below``, or all of them if ``below`` is None.
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
@@ -104,10 +103,10 @@ class RecordDispatcher:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
-        """Dispatch a record group whose first record is numbered ``first``.
+        """Dispatch a record group whose first record is numbered ``first``. Replies are sent through ``outbox``.
 
-        Answers go to ``outbox``. Returns how many records are still queued or being handled. As each of them finishes,
-        its ``credit_bytes`` of credit are released to ``credit_window``.
+        Returns how many records are still queued or being handled. Each of those records releases ``credit_bytes`` to
+        ``credit_window`` when it finishes.
         """
         kind = record_group.kind
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
@@ -141,8 +140,8 @@ class RecordDispatcher:
         credit_window: CreditWindow,
     ) -> int:
         kind = record_group.kind
-        # CANCEL, CREDIT and WATCH records get here only if they were queued behind a request that awaited its access
-        # check. They are not messages for the mailbox, so dispatch them by their kind.
+        # When the access check delays a request, it also delays the CANCEL, CREDIT and WATCH records that follow, and
+        # later passes them all to this method. Those three kinds have their own handlers, and bypass the mailbox.
         if kind > REQUEST and kind in ABOUT_REQUESTS:
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
         mailbox = self.mailboxes.get(record_group.to_agent)
@@ -253,7 +252,7 @@ class RecordDispatcher:
             callback(outbox.origin.node_id, error, None)
 
     def peer_forgot(self, outbox: Outbox, below: int) -> None:
-        """Handle a peer that has abandoned its session: requests numbered less than ``below`` will get no answer."""
+        """Fail the requests with a record number less than ``below``, because the peer has closed their session."""
         reason = (
             f"node {outbox.origin.node_id} closed its session with this node after a long disconnection; the request "
             "may or may not have been processed"

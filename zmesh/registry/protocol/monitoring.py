@@ -115,7 +115,7 @@ class _Machines:
             return Watch.SLOW if is_beside else Watch.CONNECTED
         else:
             watch = Watch.FAST if _are_adjacent(self._delegates, first.node_id, second.node_id) else Watch.CONNECTED
-        # A relayed pair needs heartbeats, because a path through a relay can fail while the connection stays open.
+        # Nodes that talk through a relay need heartbeats, because the path can fail while the connection stays open.
         is_relayed = bool(relays_of(first.contact) or relays_of(second.contact))
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 

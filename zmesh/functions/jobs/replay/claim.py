@@ -35,9 +35,11 @@ T = TypeVar("T")
 class Claim:
     """One worker's right to write to one job.
 
-    Every write requires the job's key in the queue (its *open key*) to be unchanged, so writes fail once another worker
-    has claimed the job. That key also changes when the job is cancelled or needs a newer storage format. The claim is
-    still valid then, so the failed write is repeated with the key's new revision.
+    Each unfinished job has a key in the Raft store, called its *open key*. Every write checks that this key is
+    unchanged. Another worker changes the key when it claims the job, so this worker's writes fail from then on.
+
+    Cancelling the job or upgrading its storage format also changes the key, but does not end the claim. In these two
+    cases, the claim continues with the key's new revision.
 
     Writes wait for as long as the store is unavailable. Once a job is cancelled, its status is no longer written.
     """
@@ -55,12 +57,12 @@ class Claim:
         self.job_id = job_id
         # The record may have changes that are not stored yet.
         self.record = record
-        # Every write requires the job's key in the queue to have this revision, which acts as a fencing token.
+        # This is the fencing token: a write succeeds only if the job's key in the store still has this revision.
         self.revision = revision
         # This becomes true once the worker has finished the job, released it, or lost it to another worker.
         self.is_settled = False
         self.is_cancelled = False
-        # This is the error of a failed store request. ``Execution.run`` raises it later, which stops the worker.
+        # If a store request fails, its error is saved here. ``Execution.run`` raises the error to stop the worker.
         self.store_error: NetworkError | None = None
         self._store = store
         self._writer = ChunkWriter(store.strong, wrap_reference)
@@ -102,7 +104,7 @@ class Claim:
                 self._on_cancel()
 
     def close(self) -> None:
-        """Drop the cancellation callback, which has nothing to interrupt once the job's function has ended."""
+        """Stop calling ``on_cancel``. Call this when the job's function has ended."""
         self._on_cancel = None
 
     def note_lost(self) -> None:
@@ -114,11 +116,11 @@ class Claim:
     async def write(self, *writes: Operation) -> bool:
         """Commit ``writes``, together with any change to the job's status.
 
-        Returns False without writing if the job is cancelled during the call. Raises ``CancelledError`` if the attempt
-        is over.
+        Returns False without writing if the job is cancelled during the call. Raises ``CancelledError`` if this worker
+        has stopped running the job.
 
-        Calls must not overlap, because the status is written by compare-and-swap. The comparison keeps a delayed write
-        from overwriting a newer status.
+        The status is written by compare-and-swap, so that a delayed write cannot overwrite a newer status. Do not call
+        this method concurrently, because the swaps would conflict.
         """
         was_cancelled = self.is_cancelled
         while writes or not self.is_status_stored:
@@ -160,7 +162,10 @@ class Claim:
         return False
 
     def require_format_5(self) -> None:
-        """Raise the job's storage format to at least 5 with the next write, so that older workers skip the job."""
+        """Mark the job as needing storage format 5 or later, so that workers with an older zmesh do not run it.
+
+        The next write stores the change.
+        """
         if self.record.format < FORMAT_5:
             self.update(format=FORMAT_5)
 
@@ -232,8 +237,8 @@ class Claim:
             first_error = error
 
         async def write() -> TxnDone:
-            # If the claim has changed, send the transaction without its writes. The store then reports the revision
-            # mismatch, which the caller needs. With the writes, the store might only report a full disk.
+            # If the claim has ended or changed, the transaction is certain to fail its revision check. The caller needs
+            # to see that failure. Leave out the writes, so that a "disk full" error cannot hide it.
             is_outdated = self.is_settled or self.revision != revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
@@ -250,8 +255,8 @@ class Claim:
             return
         reason = f"the job is waiting for space to store a step or its result: {error}"
         self._disk_obstacle = reason[:MAX_OBSTACLE_CHARS]
-        # The write below may succeed even if its reply is lost. Treat the "waiting for space" status as stored in any
-        # case, so that a later write clears that status.
+        # Assume that the write below succeeds, because it can take effect even if it times out. Otherwise, later writes
+        # would not know that they must clear the "waiting for space" message.
         self._stored_record = replace(self._stored_record, obstacle=self._disk_obstacle)
         changed = replace(self._stored_record, changed_ms=self._store.runtime.wall_ms())
         conditions = unchanged(self._open_key, self.revision), unchanged(self._status_key, self._stored_revision)
