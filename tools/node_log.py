@@ -1,7 +1,7 @@
 """The log of ``zmesh-node`` and its workers: one line per event, with time, level, source and message.
 
-The node's own events go to standard output, where ``--json`` turns them into objects. The records of Python's
-``logging``, from the application and from zmesh, go to standard error in the same format.
+The node's own events go to standard output. With ``--json``, they are written as JSON objects. Messages from Python's
+``logging`` module go to standard error.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 NODE: Final = "zmesh.node"
 # This is the default level for Python's ``logging``. The default for the node's own events is INFO.
 DEFAULT_LEVEL: Final = "warning"
-# A report's lines may begin with one of these markers. In the log, the level replaces the marker.
+# Lines of console output may begin with one of these markers. The log omits the marker, and shows a log level instead.
 MARKERS: Final = ("+ ", "- ", "? ", "! ")
 ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_failed")
 
@@ -50,7 +50,7 @@ class NodeLog:
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:
-        """Send the records of Python's ``logging`` to this log, while the context is open."""
+        """Send the output of Python's ``logging`` to this log for the duration of the ``with`` block."""
         with logging_to(self.console, self._level or DEFAULT_LEVEL) as handler:
             handler.setFormatter(self._formatter)
             handler.addFilter(_is_no_incident)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.node")
 
-# The child gets this process's import path, so that both use the same zmesh.
+# The child process runs this code. Its arguments are the parent's ``sys.path``, so that both import the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
 # The parent waits at least this long before it checks again whether a store node is needed.
 CHECK_S: Final = 1.0
@@ -66,8 +66,9 @@ class StoreProcess:
     async def run(self, *, is_used: bool) -> None:
         """Keep a store node running whenever it is needed, until cancelled.
 
-        Set ``is_used`` if the application will need the Raft store. If this machine also holds the mesh's certificate
-        authority, the store node starts immediately, before user code can block this process.
+        The store node normally starts once this node has a Raft replica. Set ``is_used`` if the application is known to
+        need the Raft store. On a machine with the certificate authority, that flag starts the store node immediately,
+        before user code can block this process.
         """
         if not await asyncio.to_thread(self._is_reachable):
             return
@@ -85,7 +86,7 @@ class StoreProcess:
             await self._wait_until_needed()
 
     async def _wait_until_needed(self) -> None:
-        # The watch first yields the existing nodes, so the condition is also checked immediately.
+        # ``watch`` begins by yielding the existing nodes, so the first check happens immediately.
         async for _ in self._network.registry.watch():
             if self._is_needed(is_expected=False):
                 return
@@ -170,9 +171,9 @@ class StoreProcess:
 
 
 def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start the child, and return it with a socket for its output.
+    """Start the child process. Return the process, and a socket that receives its standard output.
 
-    This uses ``Popen``, because a subprocess of asyncio would end with the event loop.
+    This uses ``Popen``, because an asyncio subprocess cannot outlive the event loop.
     """
     # Use a socket instead of a pipe, because uvloop closes a pipe's descriptor twice. The second close could hit a file
     # that another thread has just opened.
@@ -185,7 +186,8 @@ def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.
         except OSError:
             ours.close()
             raise
-    # The child detects a crash of this process by EOF on this pipe, so forked processes must not keep the pipe open.
+    # Register the child's stdin pipe, so that forks of this process do not keep it open. The child relies on EOF to
+    # detect that this process has crashed.
     if process.stdin is not None:
         direct_descriptors.add(process.stdin.fileno())
     return process, ours
@@ -243,7 +245,7 @@ async def _serve(config: NetworkConfig) -> int:
 
 def _wait_for_parent(stop: Callable[[], object]) -> None:
     if os.read(sys.stdin.fileno(), len(STOP)) != STOP:
-        # The parent has crashed. Exit immediately, so that the machine's next process can take over the replica.
+        # The parent has crashed. Exit immediately, so that another process can take over the Raft replica.
         os._exit(1)
     stop()
 

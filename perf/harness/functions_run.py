@@ -37,7 +37,7 @@ GOALS = [
 
 
 def fetch(rival: str) -> str:
-    """Download a system if necessary, and return its versions as one string."""
+    """Install the packages for ``rival`` if necessary, and return their versions as one string."""
     if rival == "nats":
         install("nats-py")
         return versions("nats-py")
@@ -64,7 +64,7 @@ def _start(stack: ExitStack, first: Job, *others: Job) -> Process:
 
 
 def measure_costs(results: Results, case: str, scale: float, loop: str) -> None:
-    """Measure every kind of call in a case once, with one pair of processes."""
+    """Measure each kind of call that ``COSTS[case]`` lists, with one server process and one calling process."""
     in_flight, count, kinds = COSTS[case]
     job = partial(Job, count=max(in_flight, int(count * scale)), size=0, warmup=0, pattern=case, loop=loop)
     with ExitStack() as stack:
@@ -96,7 +96,7 @@ def measure_rates(results: Results, system: str, job: Job) -> None:
 
 
 def compare(results: Results, options: argparse.Namespace) -> None:
-    """Measure the calls per second of all systems, and start each round with a different system."""
+    """Measure the calls per second of zmesh and its rivals. Their order rotates with each repetition."""
     wanted = [case for case in RATES if results.wants(case)]
     if not wanted:
         return

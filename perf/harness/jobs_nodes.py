@@ -34,6 +34,9 @@ class Nodes:
 
 
 def order(node: Process, words: str) -> dict[str, Any]:
-    """Call a method of ``jobs_ours.Commands`` in the node's process, and return its result."""
+    """Run a command in the node's process, and return the result.
+
+    ``words`` is the name of a method of ``jobs_ours.Commands``, followed by its arguments.
+    """
     node.tell(words)
     return node.ask(5 * RUN_S)

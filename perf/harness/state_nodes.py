@@ -28,7 +28,7 @@ from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
 
 VOTERS = 3
-# ``Job.pattern`` selects one of these locations for the clients.
+# The benchmark's clients run on the Raft leader, on a follower, or outside the Raft group. ``Job.pattern`` says which.
 PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"
 POLL_S = 0.02
 # A voter counts as ready if it has fewer uncommitted Raft log entries than this.
@@ -64,7 +64,7 @@ def own_replica() -> RaftReplica | None:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Poll a condition for which there is no event."""
+    """Poll until ``condition()`` is true."""
     async with asyncio.timeout(START_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
@@ -77,7 +77,7 @@ async def voting() -> RaftReplica:
     """
     await until(own_replica)
     member = own_replica()
-    assert member is not None  # A replica is never removed here.
+    assert member is not None
     await until(lambda: _is_complete(member.status()))
     return member
 
@@ -191,7 +191,7 @@ async def _repeat(operation: Operation, count: int) -> int:
 
 
 async def run_concurrently(operation: Operation, job: Job, count: int) -> tuple[int, float]:
-    """Divide ``count`` operations among ``job.in_flight`` tasks. Return the successes and the elapsed seconds."""
+    """Run ``count`` operations in ``job.in_flight`` tasks. Return ``(number of successes, elapsed seconds)``."""
     started = time.monotonic()
     done = sum(await asyncio.gather(*(_repeat(operation, share) for share in job.shares(count))))
     return done, time.monotonic() - started
@@ -204,7 +204,7 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Return whether this node runs the clients. First tell the parent process, and wait for its start signal."""
+    """Return whether this node runs the benchmark's clients, once the parent process has sent the start signal."""
     is_asking = await hosts_clients(network, job)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
@@ -259,7 +259,7 @@ async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
 
 @node
 async def report_leadership(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
-    """On each request from the script, wait for a healthy Raft group, and report whether this node is its leader."""
+    """Each time the parent process asks, wait for a healthy Raft group, and report whether this node is the leader."""
     while True:
         await channel.wait_async()
         status = (await voting()).status()
@@ -404,7 +404,10 @@ def _bytes(network: zmesh.AgentNetwork) -> int:
 
 @node
 async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run the node that gets suspended. Report once the initial keys have arrived, and again after catching up."""
+    """Receive the keys from ``write_apart``, and report when each of its two batches has arrived.
+
+    The benchmark suspends this process between the batches, to simulate an outage.
+    """
     await _until_there(network, KEYS, job.count)
     channel.tell(has=1)
     await _until_there(network, LATER, DIFFERING)

@@ -65,8 +65,8 @@ class CommonSettings:
 
     def network_config(self) -> NetworkConfig:
         """Build the ``NetworkConfig`` for these settings. Raises ``ConfigurationError``."""
-        # The environment variables have already been read. ``PLAIN_SETTINGS`` keeps ``NetworkConfig`` from reading them
-        # again. Otherwise, variables that are meant for a node would also apply to a client.
+        # ``PLAIN_SETTINGS`` stops ``NetworkConfig`` from reading environment variables. ``load_settings`` has already
+        # read those that apply to this program. A client must not pick up variables that are meant for a node.
         names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
         own = {name: getattr(self, name) for name in names}
         return NetworkConfig(**PLAIN_SETTINGS | own)
@@ -199,8 +199,8 @@ class Parser(argparse.ArgumentParser):
         """Raise the message as a ``ConfigurationError``."""
         words = self._words
         self._words = []
-        # A required argument seems to be missing if it starts with "-", because argparse takes it for an option. In
-        # that case, report the unknown option instead.
+        # argparse mistakes a positional argument such as "-x" for an option, and then reports a missing argument.
+        # Report "-x" as unknown instead, which is more helpful.
         if "arguments are required" in message:
             for word in words[: words.index("--") if "--" in words else None]:
                 self._check_known(word)
@@ -292,7 +292,7 @@ _FOREIGN_COMMANDS = {
 
 
 def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
-    """Add a flag for each setting. Its help names the environment variable and the key in the configuration file."""
+    """Add a flag for each setting. The help text also shows the setting's environment variable and config file key."""
     for setting in settings:
         described = f"{setting.help} [{setting.variable}{', ' + setting.key if setting.in_file else ''}]"
         if setting.kind is ValueKind.SWITCH:
@@ -315,7 +315,7 @@ def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -
 
 
 def check_utf_8(text: str) -> str:
-    """Return the text. Raises ``UsageError`` if it came as bytes that are not UTF-8."""
+    """Return a command-line argument unchanged. Raises ``UsageError`` if it is not valid UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError as error:
@@ -329,8 +329,8 @@ def check_utf_8(text: str) -> str:
 class Argument(msgspec.Struct, frozen=True):
     """A positional argument or an option of a command. An option's name starts with a dash.
 
-    Options always work in a shell. At the interactive prompt of ``zmesh-node``, they work only for subcommands and for
-    commands that set ``has_prompt_options``. Other commands treat them as plain text.
+    The interactive prompt of ``zmesh-node`` normally treats options as plain text. It parses them only for subcommands,
+    and for commands that set ``has_prompt_options``.
     """
 
     name: str
@@ -353,12 +353,12 @@ class Argument(msgspec.Struct, frozen=True):
 
     @property
     def is_list(self) -> bool:
-        """Whether the argument takes several words."""
+        """Whether the argument accepts multiple values."""
         return self.options.get("nargs") in ("*", "+")
 
     @property
     def usage(self) -> str:
-        """The argument's form in the usage line."""
+        """The argument as the usage line shows it, such as ``[NAME...]``."""
         text = f"{self.metavar}..." if self.is_list else self.metavar
         return f"[{text}]" if self.is_optional else text
 
@@ -367,8 +367,8 @@ class Argument(msgspec.Struct, frozen=True):
         given = dict(self.options)
         if self.metavar:
             given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
-        # A positional argument with nargs="?" cannot follow an option, so commands use ``required=False`` instead.
-        # ``add_argument`` rejects that keyword for positional arguments, so set the attribute afterwards.
+        # Commands mark an optional positional argument with ``required=False``, because argparse mishandles nargs="?"
+        # after an option. ``add_argument`` rejects ``required`` for a positional argument, so set it on the action.
         is_required = given.pop("required", None)
         action = parser.add_argument(self.name, help=self.help, **given)
         if is_required is not None:
@@ -393,11 +393,11 @@ class NodeIsRunning(UsageError):
 
 
 class Command(msgspec.Struct, frozen=True):
-    """One command. ``state get`` is the command ``get`` of the group ``state``.
+    """A command of the CLI. The name of a subcommand includes its group, as in ``state get``.
 
-    ``run(context, **arguments)`` works with a running network. ``on_disk(settings, **arguments)`` works with the files
-    of this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if ``on_disk`` is not
-    set or returns None.
+    Two functions can implement a command. ``on_disk(settings, **arguments)`` uses only this machine's files.
+    ``run(context, **arguments)`` uses the mesh. The ``zmesh`` program tries ``on_disk`` first. If ``on_disk`` is not
+    set or returns None, the program falls back to ``run``.
     """
 
     name: str
@@ -406,22 +406,22 @@ class Command(msgspec.Struct, frozen=True):
     arguments: tuple[Argument | tuple[Argument, ...], ...] = ()
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
-    # If a running node has locked the files that ``on_disk`` needs, that node runs this function instead. It has the
-    # same signature as ``run``.
+    # This function replaces ``on_disk`` if a running node has locked the necessary files. The function runs inside that
+    # node, and has the same signature as ``run``.
     in_node: Callable[..., Reports] | None = None
     # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
-    # When the prompt of ``zmesh-node`` prints JSON, it puts the command's reports in a list under this key. The key is
-    # "" for a command that yields only one report.
+    # This is the JSON key for the command's list of results, at the prompt of ``zmesh-node``. Leave it empty if the
+    # command has only one result.
     listed_as: str = ""
     in_shell: bool = True
     # If set, the command also accepts its options at the prompt of ``zmesh-node``, and not only in a shell.
     has_prompt_options: bool = False
     # If set, only a running node of this machine can execute the command. ``zmesh`` does not join the mesh to run it.
     needs_node: bool = False
-    # This function takes the parsed arguments, and returns the names of the command's input files. The process that the
-    # user invoked reads them, even if a node executes the command. ``run`` then gets a parameter ``files``, which maps
-    # each name to the file's contents.
+    # This function takes the parsed arguments, and returns the names of the command's input files. The CLI reads those
+    # files itself, because the command may run in another process. ``run`` receives the contents in its ``files``
+    # parameter, keyed by file name.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
     # If set, the command runs until it is interrupted. It would block the prompt of ``zmesh-node``, so it is not
     # allowed there.
@@ -563,7 +563,7 @@ def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
 def network_command(
     name: str, text: str, *arguments: Argument | tuple[Argument, ...], **more: Any
 ) -> Callable[[RunT], RunT]:
-    """Register the decorated function as a command. ``more`` has further fields of ``Command``."""
+    """Register the decorated function as a command that uses the mesh. Keyword arguments are passed to ``Command``."""
 
     def add(run: RunT) -> RunT:
         COMMANDS[name] = Command(name, text, arguments, run, **more)

@@ -209,7 +209,7 @@ class LocalState:
         key = given.state_id
         data = given.data
         if readers is not None:
-            # A node that has just joined does not know the readers yet.
+            # Encryption needs the readers' public keys, which a node that has just joined may not have received yet.
             await self.peers.wait_until_complete()
             data = self._sealed(key, data, readers)
         self.weak.access_check.check_sealed(key, data)
@@ -308,7 +308,7 @@ class LocalState:
             rights = store.watchers.rights_version
             for key in present:
                 changed.pop(key, None)
-                # Check again, because the policy may have changed while the reader handled the previous key.
+                # Check read access again, because the policy may have changed during the previous ``yield``.
                 if access_check.may_read(key):
                     yield key
                 else:
@@ -414,8 +414,8 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine must not hold a Raft replica, because its disk is temporary. A leader that runs an older
-        # release might still assign it a replica, so give it no storage.
+        # An ephemeral machine must not hold a Raft replica, because its disk is temporary. Enforce this by passing no
+        # storage, because a Raft leader with an older version of zmesh does not know the rule.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
@@ -470,7 +470,7 @@ class StateHost:
         return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
-        """Return ``(this node runs a Raft replica, leader name)``. The name is "" if the leader is unknown."""
+        """Return ``(has_raft_replica, leader_name)`` for this node. The name is "" if the leader is unknown."""
         replica = self.strong.replica if isinstance(self.strong, StrongService) else None
         if replica is None:
             return False, ""
@@ -500,12 +500,12 @@ class StateHost:
         await self.weak.epochs.close()
 
     async def leave(self) -> None:
-        """Send other nodes the writes that only this node has. Call this before the links are flushed at shutdown."""
+        """Send any unreplicated writes to other nodes. At shutdown, call this before flushing the links."""
         await self.weak.leave()
         self.channel.leave()
 
     async def close(self, error: NetworkError) -> None:
-        """Stop the stores. Calls that still wait raise ``error``."""
+        """Stop the stores. Pending calls fail with ``error``."""
         self._runtime.timers.remove(self.strong.handle_timeout)
         await asyncio.gather(self.weak.close(error), self.strong.close(error))
         self.channel.close()

@@ -88,7 +88,7 @@ class LocalJob:
         status = item_at(done, 0)
         json = item_at(done, 1)
         current = None if status is None else read_record(status.value)
-        # Check that the job still exists. Deleting a job also deletes its JSON result.
+        # The job may have been deleted since it finished, or replaced by a new job with the same id.
         if current is None or current.uid != record.uid:
             raise self._expired()
         if json is None:

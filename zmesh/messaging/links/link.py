@@ -1,12 +1,12 @@
-"""A link: the two sessions between this node and one incarnation of a peer, and their connection.
+"""A link delivers records reliably and in order between this node and one incarnation of a peer.
 
-Records that agents append become frames here. ``Link.commit_frame`` sends a frame, and keeps the frame until the peer
+The link batches outgoing records into frames. ``Link.commit_frame`` sends a frame, and keeps the frame until the peer
 acknowledges it. In the other direction, ``Link.receive`` processes the peer's frames, and ``InboundSession`` passes
 their records to the ``RecordDispatcher``.
 
-A sender needs *room*: credit, which bounds the receiver's memory, and space in the congestion window, which keeps the
-queues of a slow path short (``protocol/congestion.py``). Answers need only space in the congestion window, and zmesh's
-own control records need no room at all.
+Two limits apply to sending. Credit bounds the receiver's memory. The congestion window keeps network queues short
+(``protocol/congestion.py``). *Room* is the number of bytes that both limits still allow. Replies need no credit, and
+zmesh's own control records are exempt from both limits.
 """
 
 from __future__ import annotations
@@ -65,16 +65,16 @@ from zmesh.transport.interfaces import PeerAddress
 
 LEAVE_LINGER_MS: Final = 500
 HIGH: Final = int(MessagePriority.HIGH)
-# Record numbers start at 1, so ``AskOutcome(NO_RECORD)`` is a no-op. A link sends it to get an acknowledgement.
+# No record has this number. To get an acknowledgement from the peer, a link sends the no-op ``AskOutcome(NO_RECORD)``.
 NO_RECORD: Final = 0
 # A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
 # frame would contain enough messages to block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
-# A bundle is several payloads in one buffer, which stays allocated while a handler keeps a memoryview of any of them.
-# When this many bundles are pinned like that, the peer is told to send payloads separately.
+# This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
+# buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
 MAX_PINNED_BUNDLES: Final = 3
-# A link queues up to this many repairs (published frames to resend) until it first connects. Wildcard subscribers need
-# this queue, because they receive a topic's first messages as repairs.
+# A *repair* is a published frame that is resent to a subscriber that missed it. A new link queues up to this many
+# repairs while it connects. Without the queue, a wildcard subscriber could miss the first messages of a new topic.
 MAX_EARLY_REPAIRS: Final = 16
 # Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
 # delay usually lets the acknowledgement piggyback on the next outgoing frame.
@@ -150,7 +150,7 @@ class Link(FrameOutbox):
         "wait_for_room",
     )
 
-    # ``__init__`` sets these ``Outbox`` methods to bound methods of helper objects, which saves a delegating call.
+    # Helper objects implement these methods. ``__init__`` assigns them directly, to avoid the cost of a wrapper.
     add_to_bundle: Callable[..., int]
     send_large: Callable[..., Coroutine[Any, Any, int]]
     wait_for_room: Callable[..., Coroutine[Any, Any, None]]
@@ -165,7 +165,10 @@ class Link(FrameOutbox):
         address: PeerAddress | None,
         inbound: InboundSession | None,
     ) -> None:
-        """Create a link. Pass the previous link's ``inbound`` session, if any, to recognize records that are resent."""
+        """Create a link to the peer ``node_id``.
+
+        ``inbound`` comes from the previous link to that peer, if there was one. It lets this link drop duplicates.
+        """
         runtime = table.runtime
         super().__init__(
             runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
@@ -186,7 +189,7 @@ class Link(FrameOutbox):
         self.is_waking = False
         self._is_budget_open = True
         self._normal_frame_bytes = FRAME_BYTES
-        # This many bytes of topic frames were retransmitted, and are not yet counted in the congestion window.
+        # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._unnumbered_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
@@ -232,8 +235,8 @@ class Link(FrameOutbox):
                 self.commit_frame(count, len(data) + sum(sizes), parts)
                 return
             data = self.encode_frame(first, record_groups)
-            # If this frame is full of large records, allow a larger frame next time. Keep frames of requests and
-            # replies small, so that the peer can handle one frame while this node fills the next.
+            # If this frame is full of large records, allow a larger frame next time. Requests and replies are an
+            # exception: with small frames, the peer can handle one frame while this node fills the next.
             if (
                 self.budget <= 0
                 and len(data) > count * BURST_RECORD_BYTES
@@ -262,7 +265,8 @@ class Link(FrameOutbox):
         try:
             is_sent = self.transport.send(parts)
             if not is_sent:
-                self.connection.open()  # ``connected`` will send the frame.
+                # The frame is sent when the connection is up.
+                self.connection.open()
         finally:
             self.connection.last_used = now = self._clock()
             sending = self.sending
@@ -296,7 +300,7 @@ class Link(FrameOutbox):
             self.budget = self.budget_base - pending
 
     def _update_room(self) -> None:
-        """Adapt the send limit and the frame size to the congestion window, and wake the tasks that wait to send."""
+        """Recalculate the frame size and how many bytes may be sent now. Then wake the blocked senders."""
         has_path_room = self.sending.path_room_bytes > 0
         self._normal_frame_bytes = min(FRAME_BYTES, self._congestion.chunk_bytes)
         self.frame_bytes = max(self._normal_frame_bytes, min(self.frame_bytes, self._congestion.chunk_bytes))
@@ -310,8 +314,8 @@ class Link(FrameOutbox):
     def wake_senders(self) -> None:
         """Wake the waiting senders whose messages now fit into the credit and the congestion window.
 
-        Woken senders do not run until the next tick of the event loop. If message order matters, new senders must not
-        overtake them. This method then sets ``budget`` to 0 for that tick, which makes new senders wait.
+        A woken sender runs only in the next iteration of the event loop, so a new sender could overtake it. Where
+        message order matters, this method blocks new senders until that iteration, by setting ``budget`` to 0.
         """
         waiters = self.waiters
         if not waiters.length or self.is_waking:
@@ -407,8 +411,8 @@ class Link(FrameOutbox):
         self.connection.last_used = self._clock()
         controls = self.controls
         if not self.connection.send((self.encode_frame(first, [], flags),)):
-            # ``encode_frame`` has taken the control messages, but they were not sent. Put them back for the next
-            # connection, and have the link table run this link's timers until then.
+            # ``encode_frame`` has emptied ``self.controls``, but the frame was not sent. Restore the control messages,
+            # and tell the link table that this link needs a connection.
             self.controls = controls
             if controls:
                 self._table.wake(self.node_id)
@@ -417,7 +421,8 @@ class Link(FrameOutbox):
         """Resend the published frames that the peer has missed. If they are lost again, the peer asks again."""
         repairs = self.repairs
         if not self.connection.has_been_connected and len(repairs) <= MAX_EARLY_REPAIRS:
-            self.connection.open()  # ``connected`` will send the repairs.
+            # The repairs are sent when the connection is up.
+            self.connection.open()
             return
         self.repairs = []
         batch: list[bytes] = []
@@ -456,7 +461,10 @@ class Link(FrameOutbox):
         self._send_bare(FLAG_PROBE, self.sending.next_record)
 
     def refuse_session(self, session: int) -> None:
-        """Reject a session of the peer, because it predates this node's restart or carries an oversized message."""
+        """Tell the peer to abandon the session with this number.
+
+        This is needed if the session began before this node restarted, or if the peer has sent an oversized message.
+        """
         header = Frame(WIRE_VERSION, self.session, session, 0, 1, 0, self._runtime.wall_ms(), FLAG_RESET, [])
         self.connection.send((encode(header),))
 
@@ -500,12 +508,12 @@ class Link(FrameOutbox):
             and frame.ack == self.sending.next_record
             and len(record_groups) == 1
         ):
-            # This is the fast path for replies. Wake the requesters now, and defer the bookkeeping until they have run.
-            # Their next request then leaves sooner, and can carry the acknowledgement of this frame.
+            # This is the fast path for replies. Wake the tasks that await the replies, and let those tasks run before
+            # the link's bookkeeping. If a task sends another request, that request also acknowledges this frame.
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
             return True
-        # ``settle`` flushes below. Set this flag so that handlers do not schedule a redundant flush when they send.
+        # Keep the handlers from scheduling a flush when they send. The call to ``settle`` below flushes anyway.
         self._flush_scheduled = True
         try:
             if is_plain:
@@ -514,7 +522,7 @@ class Link(FrameOutbox):
                 self._receive_contents(now, frame, size, attachment)
         finally:
             is_settled = self.settle(now)
-        # The remaining bookkeeping runs after ``settle`` has sent the handlers' answers, so it adds no latency to them.
+        # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
         if not is_settled and frame.first + 1 == self.inbound.state.expected:
             self._lone_request = frame.first
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
@@ -523,7 +531,7 @@ class Link(FrameOutbox):
         return is_settled
 
     def _settle_answers(self, ack: int, limit: int, peer_ms: int) -> None:
-        """Process the acknowledgement in a frame of replies. ``receive`` defers this until the requesters have run."""
+        """Process the acknowledgement and the credit limit that arrived in a frame of replies."""
         if self.closed is None:
             now = self._clock()
             self._receive_ack(now, ack, limit, False, peer_ms)
@@ -536,8 +544,8 @@ class Link(FrameOutbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        # A frame without records announces which optional formats the peer accepts. Trust the announcement only if it
-        # is addressed to this session. Otherwise, our frames could reach a peer that has restarted with an older zmesh.
+        # A frame without records lists the optional formats that the peer accepts. Use the list only if the frame names
+        # our current session. Any other frame could be stale: the peer may since have been downgraded.
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             if (frame.bundle is not None) != self._large.peer_takes_bundles:
@@ -546,21 +554,21 @@ class Link(FrameOutbox):
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:
             if not self.inbound.receive_records(now, frame, size, attachment, self):
-                # Skip the control messages too: the frame is a duplicate, or is out of order and will be sent again.
+                # The frame is a duplicate, or is out of order and will be sent again. Ignore the rest of it.
                 return
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
-                # Handlers are keeping too many bundles (buffers with several payloads) in memory. Tell the peer to stop
-                # sending bundles. Any frame without records carries that setting.
+                # Handlers are keeping too many bundles (buffers with several payloads) in memory. Send an empty frame,
+                # whose header tells the peer to stop bundling.
                 self._send_bare(0)
         if frame.controls is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
         sending = self.sending
-        # The congestion window can change only if some frames are being timed. Count those frames now, before
-        # ``sending.receive`` removes the acknowledged ones.
+        # Congestion control measures the delay of some frames, and only their acknowledgements can resize the window.
+        # Check for such frames now, before ``sending.receive`` removes them.
         measured = len(self._congestion.measured)
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
@@ -584,7 +592,7 @@ class Link(FrameOutbox):
             self.budget_base = room
 
     def adopt(self, remote_session: int) -> None:
-        """Start receiving a new session of the peer, and end the previous session, if any."""
+        """Switch to the peer's new session, whose number is ``remote_session``. This ends any previous session."""
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
         was_given_up = bool(self.inbound.number) and not self.inbound.is_over
         if self.inbound.number:
@@ -592,8 +600,8 @@ class Link(FrameOutbox):
             # could mistake a late reply for the reply to a new request.
             self._dispatcher.mailboxes.handlers.requester_lost(self)
         self.inbound = InboundSession(remote_session, self._table, self.node_id)
-        # A node numbers its sessions upward from its incarnation. The session number can therefore stand in for the
-        # peer's incarnation.
+        # A node's session counter starts at its incarnation number. Both numbers therefore grow with each restart, and
+        # either one can distinguish the peer's current process from earlier ones.
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._begin_peer_session()
         if was_given_up:
@@ -611,9 +619,9 @@ class Link(FrameOutbox):
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def settle(self, now: float) -> bool:
-        """Send the pending records, and the acknowledgement of received frames if it is due.
+        """Send the pending records. Also send an acknowledgement, if one is due.
 
-        Returns False if an acknowledgement is pending but not due yet, so that the caller must call this again later.
+        Returns False if an acknowledgement will be due later. The caller must then call this method again.
         """
         if self.closed is not None:
             return True
@@ -630,7 +638,7 @@ class Link(FrameOutbox):
         return True
 
     def handle_timeout(self, now: float) -> float:
-        """Probe the peer, or close an idle connection. Returns the next deadline, or infinity if there is none."""
+        """Run the link's timers that are due. Returns the next deadline, or infinity if there is none."""
         if self.sending.handle_timeout(now):
             self._send_probe()
         if self._congestion.handle_timeout(now):
@@ -643,7 +651,7 @@ class Link(FrameOutbox):
         return earliest(self.sending.next_deadline(), self._congestion.next_deadline(), idle_at)
 
     def is_idle(self) -> bool:
-        """Whether nothing waits to be sent or to be acknowledged."""
+        """Whether the link has nothing to send, and expects no acknowledgement."""
         return not (self.sending.held or self.record_groups or self.controls or self.waiters or self.answers.queues)
 
     # -- receipts ------------------------------------------------------------------------------------------------------
@@ -703,9 +711,11 @@ class Link(FrameOutbox):
         return self.transport.is_connected
 
     def awaits_connection(self, opened_since: float, used_since: float = -inf) -> bool:
-        """Whether messages are waiting for a connection attempt that began at or after ``opened_since``.
+        """Whether the link is still connecting, and has messages to send.
 
-        Unacknowledged frames count only if the link was last used at or after ``used_since``.
+        Args:
+            opened_since: Ignore a connection attempt that began before this time.
+            used_since: Ignore unacknowledged frames if the link was last used before this time.
         """
         connecting_since = self.connection.connecting_since
         if connecting_since is None or connecting_since < opened_since or self.closed is not None:
@@ -714,7 +724,7 @@ class Link(FrameOutbox):
 
     @property
     def owes_acknowledgement(self) -> bool:
-        """Whether an acknowledgement is waiting for this link's first connection to the peer."""
+        """Whether the link has received records, but must still make its first connection to acknowledge them."""
         if self.closed is not None or self.received_below <= 1 or self.is_reachable or self.connection.is_reconnecting:
             return False
         return self.transport.is_open or self.inbound.state.ack_at is not None
@@ -777,7 +787,7 @@ class Link(FrameOutbox):
 
 
 def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup]]:
-    """Yield (number of its first record, record group) for each record group that the peer has not acknowledged.
+    """Yield ``(first_record_number, record_group)`` for each record group that the peer has not acknowledged.
 
     For a chunked message, only the last chunk is yielded, because that chunk's number identifies the message.
     """
@@ -794,11 +804,11 @@ def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup
 
 
 class InboundSession:
-    """The receiving side of a peer's sending session.
+    """Receives the records that a peer sends during one session.
 
-    The session drops duplicates, restores payloads that were split or bundled, and passes records to the dispatcher.
-    When a record has been handled, ``release`` returns its credit to the peer. The session is kept after its link
-    closes, so that resent records are not delivered twice.
+    This class drops duplicates, reassembles payloads, and passes the records to the dispatcher. When a record has been
+    handled, ``release`` returns the record's credit to the peer. The object outlives its link, so that resent records
+    are not delivered twice.
     """
 
     __slots__ = (
@@ -829,14 +839,14 @@ class InboundSession:
     def receive_records(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
     ) -> bool:
-        """Deliver a frame's records if they are next in sequence. Returns whether they were delivered.
+        """Deliver a frame's records. Returns False instead if the frame is a duplicate or out of order.
 
-        Answers go to ``outbox``. Raises ``ProtocolViolation``.
+        Replies to the records are sent through ``outbox``. Raises ``ProtocolViolation``.
         """
         record_groups = frame.record_groups
         record_group = record_groups[0]
-        # ``part`` is set if the frame carries a chunk of a large message, and nothing else. Reject an oversized message
-        # before ``state.receive`` accepts the frame, or the frame would be acknowledged.
+        # For a chunk of a large message, ``part`` is (total size, offset). Check the total size before calling
+        # ``state.receive``, so that an oversized message is never acknowledged.
         part = record_group.part
         if part is not None:
             self.reassembly.check_total(part[0], record_group.kind)
@@ -854,7 +864,7 @@ class InboundSession:
         if verdict is not DELIVER:
             self._count_dropped(verdict)
             return False
-        # Each record holds an equal share of the frame's credit while it is queued or being handled.
+        # A record counts against the sender's credit until it is handled. Estimate its size as the frame's average.
         credit_bytes = size // count
         if part is not None:
             state.consumed(now, size - self._deliver_part(frame, credit_bytes, attachment or b"", outbox))
@@ -869,16 +879,19 @@ class InboundSession:
     def _deliver_record_groups(
         self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
     ) -> int:
-        """Deliver the record groups, the most urgent first. Returns the bytes of credit that the records still hold."""
+        """Deliver the record groups, the most urgent first.
+
+        Returns the estimated size in bytes of the records that are still queued or being handled.
+        """
         held = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
-            # In a large frame, record sizes can vary widely. Charge each record the average size of its own group,
-            # because the frame's average would be too low for large messages.
+            # ``credit_bytes`` estimates the size of one record. A large frame can mix tiny and huge records, so use the
+            # average of this group instead of the average of the whole frame.
             if is_large:
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
-            # never expire, because their ``ttl_ms`` field carries the agent's load instead of a TTL.
+            # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
@@ -886,7 +899,7 @@ class InboundSession:
         return held
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
-        """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
+        """Split ``attachment`` into payloads, and assign them to the frame's records. Raises ``ProtocolViolation``."""
         sizes = frame.bundle
         if not sizes:
             raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload belongs to no message")
@@ -972,7 +985,10 @@ class InboundSession:
     def _deliver_part(
         self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
     ) -> int:
-        """Add a chunk, and deliver the message if it is complete. Returns the change in held credit, in bytes."""
+        """Store one chunk of a large message, and deliver the message if it is complete.
+
+        Returns how many more bytes of the sender's credit must stay reserved. A negative number releases credit.
+        """
         record_group = frame.record_groups[0]
         total, offset = record_group.part or (0, 0)
         payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
@@ -981,8 +997,9 @@ class InboundSession:
         if not isinstance(payload, bytes) and not self._wants_views(record_group):
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
-        # The whole message must hold credit until it is handled, but its earlier chunks have already returned theirs.
-        # Take that credit back. Do so before the delivery, because the recipient may release the credit immediately.
+        # The whole message must count against the sender's credit until it is handled. The credit for the earlier
+        # chunks was released when they arrived, so reserve it again. This must precede the delivery, because the
+        # recipient may release the credit immediately.
         earlier_bytes = max(0, len(payload) - credit_bytes)
         if earlier_bytes:
             self.state.consumed(self._runtime.clock(), -earlier_bytes)
@@ -992,7 +1009,7 @@ class InboundSession:
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
-    """Return (record group, number of its first record) pairs for the frame, with urgent messages first."""
+    """Return the frame's contents as ``(record_group, first_record_number)`` pairs, with urgent messages first."""
     numbered: list[tuple[RecordGroup, int]] = []
     number = frame.first
     urgent = 0

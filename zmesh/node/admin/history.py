@@ -26,7 +26,7 @@ from zmesh.messaging.protocol.frames import SUPPORTS_HISTORY, ActivityReport, As
 from zmesh.node.admin.activity import REPORT_BYTES
 from zmesh.registry.registry import Registry
 
-# A busy node reports at this interval, so at most this much of its history is lost when it exits.
+# This is the delay between two polls of a node. When a node exits, its statistics since the last poll are lost.
 POLL_INTERVAL_S: Final = 5.0
 # ``HistoryCollector.read`` waits at most this long for nodes that have not yet sent any statistics.
 FIRST_REPORT_S: Final = 1.0
@@ -40,8 +40,8 @@ class HistoryReporter:
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
         self._recorder = plane.runtime.history
-        # The epoch identifies this process. It stays the same if the node's incarnation number changes later, because
-        # the statistics survive that change.
+        # A new epoch tells a collector that the statistics have restarted from zero. Use the initial incarnation,
+        # because ``set_incarnation`` can assign a new one without resetting the statistics.
         self._epoch = plane.runtime.incarnation
         # This maps the node id of each ``HistoryCollector`` to its unanswered long-poll request.
         self._held: dict[str, tuple[Outbox, AskHistory]] = {}
@@ -73,7 +73,7 @@ class HistoryReporter:
         self._held.clear()
 
     def _report(self, request: AskHistory) -> HistoryReport | None:
-        """Return the statistics that have changed since ``request.after``, or None if the collector is up to date."""
+        """Return the statistics that have changed since revision ``request.after``, or None if nothing has changed."""
         is_known = request.epoch == self._epoch
         changes = self._recorder.changes(request.after if is_known else 0)
         if is_known and not changes:
@@ -98,8 +98,8 @@ class _HistoryCursor:
         # The epoch identifies the node's process. It is 0 until the node's first report.
         self.epoch = 0
         self.revision = 0
-        # This is the last record received for each time series. A node may report its current minute again with higher
-        # counts, so the record is kept to avoid counting twice. Earlier minutes can no longer change.
+        # This holds the newest per-minute counts of each time series. A node reports the current minute repeatedly as
+        # the counts grow, and only the increase must be added to the totals.
         self.latest: dict[SeriesKey, MinuteRecord] = {}
 
 
@@ -142,7 +142,7 @@ class HistoryCollector:
         ]
 
     def _workers(self) -> dict[str, set[str]]:
-        """The nodes that serve each function."""
+        """Map each function's name to the ids of the nodes that serve the function."""
         workers: dict[str, set[str]] = {}
         for node_id in self._registry.names():
             for agent in self._registry.agents_of(node_id).values():
@@ -163,7 +163,7 @@ class HistoryCollector:
                 self._follow_all()
 
     def _follow_all(self) -> None:
-        """Start polling all nodes. Even a node that serves no function has statistics: its queued calls."""
+        """Start polling all nodes, including those that only call functions. Callers report their queued calls."""
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():

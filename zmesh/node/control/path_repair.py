@@ -48,12 +48,13 @@ class _Complaint(Struct, frozen=True):
 
 
 class PathRepair:
-    """Finds a relayed path when two nodes cannot dial each other, and implements ``Connectivity``.
+    """Finds a relayed path when two nodes cannot dial each other.
+
+    Three nodes take part, and this class implements the role of each. The *caller* has failed to connect to the
+    *target*. The caller sends a ``PathReport`` to an *intermediary*, which forwards the report to the target. The
+    target then chooses a relay.
 
     ``NatTraversal`` handles the simpler case, in which dialling works in one direction.
-
-    This class plays three roles. The *caller* has failed to connect to the *target*. It sends a ``PathReport`` to a
-    third node, the *intermediary*. The intermediary forwards the report to the target, and the target chooses a relay.
     """
 
     def __init__(
@@ -126,9 +127,9 @@ class PathRepair:
     # -- as the caller -------------------------------------------------------------------------------------------------
 
     def suspect(self, node_id: str, symptom: Symptom) -> None:
-        """Start searching for a new path to a member on another machine.
+        """Start searching for a new path to a member that seems unreachable.
 
-        The search needs a third node, to tell the unreachable member about the fault.
+        Members on this machine are skipped. The search needs a third node, to forward a ``PathReport`` to the member.
         """
         contact = self.member(node_id)
         own = self._membership.record
@@ -144,7 +145,7 @@ class PathRepair:
         return not (self._search.is_failing(node_id) or node_id in self._membership.machine.suspects())
 
     def answered(self, node_id: str) -> None:
-        """Handle a node that has answered a handshake."""
+        """Tell ``PathSearch`` that the node has answered a handshake."""
         route = self._links.route_of(node_id)
         if route is not None:
             self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
@@ -188,7 +189,7 @@ class PathRepair:
         self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
 
     def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
-        """Return the relays that this node may be able to dial, the best first."""
+        """Return relays for a path to ``target``, the best first. The relay ``first`` is preferred if it is usable."""
         ranked = self.intermediaries(target)
         offering = {each.node_id for each in self._membership.records() if each.relay_part == RelayPart.OFFERS}
         usable: dict[str, Contact] = {}
@@ -215,7 +216,10 @@ class PathRepair:
     # -- as the intermediary, and as the target ------------------------------------------------------------------------
 
     def report_received(self, sender: Contact, report: PathReport) -> None:
-        """Handle a member's report of a broken path. A report for another node is forwarded, for one hop at most."""
+        """Handle a report of a broken path. If the report is for another node, forward it.
+
+        Only a report that comes directly from its author is forwarded.
+        """
         caller = report.caller.node_id
         own = self._membership.record.node_id
         if report.target != own:

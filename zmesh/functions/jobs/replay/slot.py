@@ -11,17 +11,19 @@ from zmesh.messaging.rpc.slots import Slots
 
 
 class JobSlot:
-    """Counts the runnable parts of a job, and releases the job's concurrency slot when the count reaches zero.
+    """Holds a job's concurrency slot for as long as any part of the job can run.
 
-    A job starts out with a slot. Its parts are its code, its operations and its threads. Each part calls ``hold`` when
-    it can run, and ``release`` when it waits or ends. When part A wakes part B, call ``hold`` for B before ``release``
-    for A. Otherwise, the count would briefly be zero, and the job would lose its slot.
+    A job starts with a slot. Several parts of the job can run concurrently: its function, its steps and its threads.
+    This class counts the runnable parts, and frees the slot when the count reaches zero. ``hold`` increments the count,
+    and ``release`` decrements it.
+
+    When part A wakes part B, call ``hold`` for B before ``release`` for A. Otherwise, the count would briefly be zero.
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
         """``on_idle`` is called each time the job releases its slot. ``close`` removes this callback."""
         self.has_slot = True
-        # While draining, the job's body starts no new operation, and a suspended job is not resumed.
+        # ``drain`` sets this flag. The job's function then starts no new work, and a suspended job stays suspended.
         self.is_draining = False
         self._slots = slots
         self._lifecycle = lifecycle
@@ -84,7 +86,7 @@ class JobSlot:
         async with self._lock:
             if not self.has_slot:
                 if self.is_draining:
-                    # A draining job is not resumed, so block until the attempt is stopped.
+                    # A draining job must not resume, so block until this task is cancelled.
                     await asyncio.Event().wait()
                 await self._slots.take()
                 self.has_slot = True
@@ -108,7 +110,7 @@ class JobSlot:
         await self.acquire()
 
     async def drain(self, grace_s: float | None) -> None:
-        """Stop starting operations, and wait up to ``grace_s`` until the running ones have ended or are suspended."""
+        """Keep the job from starting new work, and wait up to ``grace_s`` seconds for the job to release its slot."""
         self.is_draining = True
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
