@@ -8,9 +8,11 @@ default, the links have no delay. ``--round-trip-ms 50 --preset wan`` imitates t
 - ``speed/...``: a peer sends 3,000 requests of 64 B, one at a time, and then 5,000 messages of 64 KiB, to a laptop
   behind a NAT. The peer is the laptop's relay (``its-relay``), another public member (``one-hidden``), or also behind a
   NAT (``both-hidden``). The baseline is the same topology with forwarded ports.
-- ``first-join``: the time from joining with a join string until requests succeed in both directions.
-- ``back/...``: the same after a relay fails, or the laptop sleeps, freezes or changes networks. The clock starts as
-  soon as a route exists again. Outages last 10 s, except in ``frozen-briefly`` (5 s) and ``frozen-long`` (40 s).
+- ``first-join``: the time from when a new node starts to join until requests succeed in both directions.
+- ``back/...``: the time from the end of an outage until requests succeed again. In each case, a relay fails, or the
+  laptop sleeps, freezes or changes networks.
+
+Outages last 10 s, except in ``frozen-briefly`` (5 s) and ``frozen-long`` (40 s).
 """
 
 from __future__ import annotations
@@ -47,12 +49,14 @@ MESSAGES, MESSAGE_BYTES = 5_000, 65_536
 BACKLOG_MESSAGES = 1_000
 MIN_COUNT = 20
 WARMUP_SHARE = 0.1
-# This is long enough for a frozen node to be declared dead.
+# This is the default length of an outage. It is long enough for the mesh to declare the silent node dead.
 SLEEP_S = 10.0
 FORGETS_AFTER_S = 3
 
-# The speed cases send to a node behind a NAT. The sender is, respectively: that node's relay, another public node, or a
-# node behind a second NAT.
+# The speed benchmarks send messages to a node behind a NAT. These names say who sends:
+# - "its-relay": the receiver's relay
+# - "one-hidden": another node with a public address
+# - "both-hidden": a node behind a second NAT
 PEERS = ("its-relay", "one-hidden", "both-hidden")
 
 
@@ -64,7 +68,7 @@ def world(options: argparse.Namespace) -> Iterator[tuple[Internet, Residents]]:
 
 
 def behind_nat(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool = False) -> Resident:
-    """Start a node behind its own NAT router, which forwards its ports if ``is_mapped``."""
+    """Start a node behind its own NAT router. If ``is_mapped`` is true, the router forwards ports to the node."""
     router = internet.router()
     machine = internet.machine(router)
     return mesh.start(name, machine, advertise=[router.map_ports(machine, FIRST_PORT)] if is_mapped else [])
@@ -109,7 +113,7 @@ def recovery_time(routable_at: float, one: Resident, other: Resident) -> float:
 
 
 def first_join(internet: Internet, mesh: Residents) -> float:
-    """Time a first join with a join string, excluding the program's imports."""
+    """Measure how long a new node behind a NAT takes to join and exchange requests. Import time is excluded."""
     server = mesh.start("server", internet.machine())
     laptop = behind_nat(internet, mesh, "laptop")
     return recovery_time(laptop.began(), server, laptop)
@@ -134,7 +138,7 @@ def relay_fails(number: signal.Signals, internet: Internet, mesh: Residents) -> 
 
 
 def only_relay_restarts(internet: Internet, mesh: Residents) -> float:
-    """Time the recovery from the moment at which the restarted relay begins to join."""
+    """Restart the only relay, and measure the recovery time. Timing starts when the relay begins to rejoin the mesh."""
     laptop, desk = settled(internet, mesh, "server")
     server = mesh.all[0]
     server.kill()
@@ -165,7 +169,7 @@ def laptop_is_frozen(frozen_s: float, internet: Internet, mesh: Residents) -> fl
 
 
 def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents, offline_s: float = 0.0) -> float:
-    """Move the laptop from the network ``before`` to ``after``. "lan" has no NAT, and any other network has one."""
+    """Measure the recovery time after a node changes networks. ``before`` and ``after`` are each "lan" or "nat"."""
     mesh.start("server", internet.machine())
     routers = [None if place == "lan" else internet.router() for place in (before, after)]
     laptop, desk = mesh.start("laptop", internet.machine(routers[0])), behind_nat(internet, mesh, "desk")

@@ -55,7 +55,7 @@ async def times_until(nodes: list[zmesh.AgentNetwork], condition: Callable[[zmes
 
 
 async def start(home: Path, name: str, join: str | None, address: str) -> zmesh.AgentNetwork:
-    """Start a node with its own home directory, which makes it a separate machine."""
+    """Start a node with its own home directory. zmesh treats each home directory as a separate machine."""
     config = zmesh.NetworkConfig(
         home=home / name, node_id=name, listen="tcp://127.0.0.1:0", mdns=False, join=join, mesh="measured"
     )

@@ -1,10 +1,12 @@
-"""Measures the start time of ``zmesh --version``, and of small programs that call a running node.
+"""Measures the startup time of ``zmesh --version``, and of small programs that call a running node.
 
 Run: ``python perf/start.py``.
 
 The case ``bare`` is Python alone, ``hello`` joins with an ``AgentNetwork``, and ``connect`` uses ``zmesh.connect()``.
-Each round runs every case once, and ratios are computed within a round. With ``--against``, another checkout also runs
-``hello``, with a node of its own version. The nodes use the default settings and the ``ZMESH_*`` variables.
+Each round runs every case once. A time is compared only with other times from the same round.
+
+``--against`` names another checkout of zmesh, and measures ``hello`` with that version too. All nodes use the default
+settings, unless ``ZMESH_*`` variables override them.
 """
 
 from __future__ import annotations
@@ -72,8 +74,10 @@ class Place(NamedTuple):
 
 
 class Times(NamedTuple):
-    answer_s: float  # until the first line of output
-    end_s: float  # until the process has ended
+    # This is the time from launch until the process prints its first line.
+    answer_s: float
+    # This is the time from launch until the process exits.
+    end_s: float
     cpu_s: float
 
 

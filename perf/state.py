@@ -71,8 +71,8 @@ import zmesh
 
 # -- the other stores: three servers each, on loopback -----------------------------------------------------------------
 
-# The etcd client from ``harness.rivals`` sends pre-encoded requests to the leader. PySyncObj is a library without a
-# separate client, so the leader's process makes the writes itself.
+# The etcd benchmark writes to the Raft leader from a separate process, with the client in ``harness.rivals``. PySyncObj
+# has no separate client, so its Raft leader makes the writes itself.
 
 KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # PySyncObj's variants
 PYSYNCOBJ = Rival(
@@ -80,7 +80,7 @@ PYSYNCOBJ = Rival(
 )
 POLL_S = 0.1
 TICK_S = 0.05  # PySyncObj's default poll timeout
-# Of the values that were tried, these gave the highest throughput with concurrent writes.
+# These are PySyncObj's poll timeout and replication interval, tuned for the highest write throughput.
 QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01
 
 
@@ -181,7 +181,7 @@ def measure_pysyncobj(job: Job) -> dict[str, Any]:
 
 
 def pysyncobj(channel: Channel, job: Job) -> None:
-    """Run one PySyncObj node. This thread calls ``doTick``, which is faster than PySyncObj's background thread."""
+    """Run one PySyncObj node. Calling ``doTick`` directly is faster than using PySyncObj's background thread."""
     log, tick_s = _log_of(job), TICK_S if job.pattern == DEFAULTS else QUICK_TICK_S
     while not log.isReady() or log._getLeader() is None:
         log.doTick(tick_s)
@@ -272,7 +272,7 @@ def profile_writes(job: Job) -> None:
 
 @node
 async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Profile one node. The client node stops after its writes. A Raft voter stops when ``channel`` tells it to."""
+    """Profile one node during the write benchmark. The node is either the writing client or a Raft voter."""
     is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
         await run_concurrently(writing(network, job), job, job.warmup)
@@ -349,7 +349,7 @@ def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     cpu_us = report["all_cpu_us"] / (job.count + job.warmup)
     measured = {"requests_per_second": rate, "lost": job.count - done, "cpu_us_per_request": cpu_us}
     if "writes_per_second" in report:
-        # Omit the CPU time per request. The read case also writes, and its CPU time includes those writes.
+        # The read benchmark also runs writes, for comparison. Omit its CPU time, which includes those writes.
         del measured["cpu_us_per_request"]
         measured["times_the_writes"] = rate / report["writes_per_second"]
     return measured
@@ -457,7 +457,7 @@ def measure_memory(job: Job) -> Measured:
 
 
 def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
-    """Yield a zmesh contender for each event loop and client location, and then the other systems."""
+    """Yield the configurations to compare in a Raft benchmark: first those of zmesh, then etcd and PySyncObj."""
     role, count, in_flight, measure = {
         WRITES: ("state.write", 20_000, IN_FLIGHT, measure_many),
         READS: ("state.read", 50_000, IN_FLIGHT, measure_many),

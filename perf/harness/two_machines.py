@@ -42,17 +42,18 @@ from harness.summary import Summary, Table, Workload, size_label
 
 SINK = "perf.sink"
 ECHO = "perf.echo"
-# The fan-out case publishes to this topic. The agent that starts the subscribers has a capability of the same name.
+# This is the topic of the fan-out benchmark. It is also the capability of the agent that starts subscriber processes.
 FAN_OUT = "perf.fan-out"
 DURATION_S = 2.0  # length of a run with --scale 1
 DISCOVERY_S = 15.0
 # Wait up to this long for the link to switch from ZeroMQ to TLS. Both nodes must first create their TLS certificates.
 UPGRADE_S = 5.0
-BURST_BYTES = 16_384  # bytes sent between two checks of the time limit
+# The sender checks whether the run is over each time it has sent this many bytes.
+BURST_BYTES = 16_384
 POLL_S = 0.05
 MAX_SUBSCRIBERS = 32  # Each subscriber is a process on the server's machine.
-# The server keeps its subscriber processes running while the measuring node holds a stream open. The stream carries
-# nothing during the runs, so it needs this long idle timeout.
+# This is the timeout of the streaming request that starts the subscriber processes. It must outlast the benchmark,
+# because the server stops the subscribers when the request ends.
 MAX_FAN_OUT_S = 86_400.0
 MARKER_BYTES = 8  # size of the message that ends a fan-out run
 CONNECTIONS = {"unix": UNIX, "tls": TLS}
@@ -197,7 +198,7 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
             peer = runner.run(_node_info(network, target))
             transport = CONNECTIONS.get(peer.connection, CURVE)
             if subscribers:
-                # The subscribers run for as long as the stream is open.
+                # Keep a reference to ``_stream``. The server stops the subscribers when this reply stream closes.
                 target, _stream = runner.run(_start_subscribers(network, target, subscribers))
                 transport = UNIX if transport == UNIX else CURVE
 
@@ -283,7 +284,7 @@ async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Meas
 
 
 async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured:
-    """Send without waiting. The clock stops when the receiver has reported how many messages it has handled."""
+    """Measure the throughput of one-way messages. Timing ends when the receiver reports how many it has handled."""
     agent = target.agent
     sink = target.sink
     burst = max(1, BURST_BYTES // len(payload))
@@ -298,7 +299,7 @@ async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured
 
 
 async def fan_out(target: Target, payload: bytes, duration_s: float) -> Measured:
-    """Publish without waiting. The clock stops when every subscriber has reported how many messages it has handled."""
+    """Measure the throughput of published messages. Timing ends when all subscribers have reported their counts."""
     agent = target.agent
     burst = max(1, BURST_BYTES // len(payload))
     before = await _deliveries(target)

@@ -43,7 +43,7 @@ class CertificateIssuer(NamedTuple):
 
 
 class NodeHome(Protocol):
-    """A node's keys and files in the home directory. The node's name is locked until ``release``."""
+    """A node's keys and files. No other process can use the node's name until ``release`` is called."""
 
     @property
     def identity(self) -> Identity:
@@ -108,7 +108,7 @@ class NodeHome(Protocol):
         """
 
     def inventory(self) -> Inventory | None:
-        """Return this machine's list of the mesh's machines, or None if it stores none.
+        """Return the locally stored list of the mesh's machines, or None if there is no such list.
 
         This does blocking I/O. Raises ``KeystoreError``.
         """
@@ -126,10 +126,13 @@ class NodeHome(Protocol):
         """Store addresses of members for the next start. Raises ``KeystoreError``."""
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
-        """Announce this node's addresses to the other nodes of this machine."""
+        """Tell the other nodes of this machine how to reach this node: at ``addresses``, or through ``relays``.
+
+        ``no_way`` is advice for the user, given when this node and a peer can connect in only one direction.
+        """
 
     def authority_part(self) -> AuthorityPart:
-        """Return whether this machine has the root CA key, a delegation, or neither. This does blocking I/O."""
+        """Return this machine's CA role: root CA, delegated CA, or none. This does blocking I/O."""
 
     async def keep_renewed(
         self,
@@ -140,9 +143,10 @@ class NodeHome(Protocol):
         issuers: Callable[[], Sequence[CertificateIssuer]],
         timers: Timers,
     ) -> None:
-        """Renew the certificate whenever it is due, until cancelled. ``issuers`` returns the nodes that can renew it.
+        """Renew the node's certificate whenever renewal is due. Runs until it is cancelled.
 
-        ``renewed`` is called after a change of ``identity`` or ``authority_part``.
+        ``issuers`` returns the nodes to ask for a new certificate. ``renewed`` is called whenever ``self.identity`` or
+        ``self.authority_part()`` changes.
         """
 
     async def is_disk_full(self) -> bool:
@@ -153,7 +157,7 @@ class NodeHome(Protocol):
 
 
 class ControlPlaneApi(Protocol):
-    """The control plane, as ``Node`` uses it. Every method is safe on the event loop's thread."""
+    """The interface from ``Node`` to the control plane. All methods are safe to call from the event loop's thread."""
 
     def update_record(self, **changes: Unpack[RecordChanges]) -> None:
         """Change this node's membership record, and announce it to the mesh."""
@@ -162,22 +166,22 @@ class ControlPlaneApi(Protocol):
         """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
 
     def expect_joins(self, node_ids: Sequence[str]) -> None:
-        """Note that these nodes are about to join, so that they can be admitted in a single membership change."""
+        """Tell the control plane that these nodes are about to join, so that it can admit them all at once."""
 
     def find(self, node_id: str) -> None:
-        """Search for a route to a member, because a message is waiting. A ``ControlNotice`` reports the result."""
+        """Start searching for a network route to a member. A ``ControlNotice`` reports the result."""
 
     def refresh_rulings(self) -> None:
         """Check this machine's files for new rulings, such as revocations, and announce those rulings to the mesh."""
 
     def rulings_digest(self, node_id: str) -> int:
-        """Return a digest of the CA decisions, such as revocations, that a node knows.
+        """Return a digest of the rulings, such as revocations, that a node knows.
 
-        A neighbour's digest comes from its last heartbeat. For other remote nodes, the result is 0.
+        Peers report their digests in heartbeats. The result is 0 for a peer that sends no heartbeats to this node.
         """
 
     def check(self, node_id: str) -> None:
-        """Check whether a member is still reachable, because it has stopped acknowledging messages."""
+        """Check whether a member is still reachable. Call this when the member stops acknowledging messages."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
@@ -201,9 +205,10 @@ class ControlPlaneApi(Protocol):
         """The time of a node's last sign of life, in ms since the epoch."""
 
     def may_be_busy(self, node_id: str) -> bool:
-        """Whether a silent member could be busy rather than dead.
+        """Whether a member that has stopped sending heartbeats could be busy rather than dead.
 
-        This is true if the member has warned that it can stall, and silence is its only sign of failure.
+        This applies to members that serve functions, because a function can stall its process. The result is False if
+        there is other evidence of a failure, such as a port that no longer accepts connections.
         """
 
     def longest_stall_s(self) -> float:
@@ -232,13 +237,13 @@ class DiscoveryService(Protocol):
         """Stop searching."""
 
     async def wait_for_listing(self) -> bool:
-        """Wait until a discovery server has listed other nodes, or all servers have answered or failed.
+        """Wait until a discovery server reports other nodes, and return True.
 
-        Returns whether other nodes were listed.
+        Returns False once every server has either failed or reported no other nodes.
         """
 
     async def update_pairing_port(self, port: int) -> None:
-        """Announce the port at which machines can ask to join the mesh; 0 for none."""
+        """Announce the port on which this node accepts requests to join the mesh. Pass 0 if it accepts none."""
 
     def states(self) -> dict[str, str]:
         """The status of each discovery method, as text for users."""
@@ -283,19 +288,26 @@ class OpenEnvironment(Protocol):
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> DiscoveryService:
-        """Create the discovery service, with ``addresses`` as seeds. ``nearby`` is called for nodes of other meshes."""
+        """Create the discovery service. ``addresses`` lists the seed nodes.
+
+        The service calls ``hosts_changed`` when this machine's IP addresses change. It calls ``nearby`` when it
+        discovers a node that belongs to another mesh.
+        """
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
-        """Start the control plane, which announces ``record``, and uses ``timers`` to detect a blocked event loop."""
+        """Start the control plane, and announce ``record`` to the mesh.
+
+        The control plane watches ``timers`` to detect a blocked event loop.
+        """
 
     async def stop_control(self) -> None:
         """Announce that this node leaves, and stop the control plane."""
 
     async def close(self) -> None:
-        """Free the remaining resources, after everything else was closed."""
+        """Free the remaining resources. Call this last, after the node has closed its sockets."""
 
     def abort(self) -> None:
-        """Free all resources, at any stage of startup or shutdown, without waiting for open sockets."""
+        """Close all sockets and free all resources immediately. This is safe at any stage of startup or shutdown."""
 
 
 class Environment(Protocol):

@@ -3,9 +3,9 @@
 ``Groups.publish`` checks a message, and appends it to a topic. The topic (``topics.py``) sends the message, and
 ``subscriber.py`` receives it on the other nodes.
 
-In a *small* mesh, of up to 32 members, every node subscribes to every publisher. A larger mesh is called *wide*, and
-must save connections. It forwards broadcasts along trees (``broadcast_trees.py``). Only nodes that have agents in
-groups subscribe to the publishers.
+In a *small* mesh, of up to 32 members, every node subscribes to every publisher. A larger mesh is called *wide*. To
+use fewer connections, a wide mesh forwards broadcasts along spanning trees (``broadcast_trees.py``). Its nodes
+subscribe to publishers only if a local agent has joined a group.
 
 Before its first publication to a group, a node announces that it is a publisher. It then waits, with a timeout, until
 all other nodes have subscribed or declined. Nodes do this in a small mesh too, because the mesh may become wide.
@@ -88,20 +88,20 @@ GROUP_TIMEOUT_S: Final = 2.0
 MAX_GROUPS: Final = 10_000
 # A publisher that has reached ``MAX_GROUPS`` tries to evict unused groups at this interval.
 ROOM_INTERVAL_S: Final = 0.1
-# A publisher waits this long for its peers to subscribe, which allows for many round trips and handshakes.
+# A publisher waits up to this long for its peers to subscribe.
 SUBSCRIBE_TIMEOUT_S: Final = 2.0
 # This longer timeout applies to a node's first publication if its peers have not subscribed in advance. They must first
 # learn that the node publishes, and then connect to it.
 FIRST_TIMEOUT_S: Final = 10.0
 # In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
 FEW_MEMBERS: Final = 8
-# This is the resolution of the publish/subscribe timers. Their shortest timeout is 0.2 s.
+# Publish/subscribe checks for expired timeouts at this interval. It is well below the shortest timeout, 0.2 s.
 CHECK_INTERVAL_S: Final = 0.05
-# A busy publisher pauses at this interval and yields to the event loop. Large and ``newest=True`` messages are sent in
-# the background, and would otherwise be delayed.
+# A task that publishes in a tight loop yields to the event loop at this interval. Otherwise it would starve the
+# background tasks, such as those that send large messages.
 PAUSE_S: Final = 0.002
-# A busy publisher yields for this many loop iterations. That is enough to answer a ``newest=True`` subscriber that has
-# asked for more messages.
+# ``Groups._pause`` yields to the event loop this many times. Reading a subscriber's request for messages and sending
+# the reply takes several iterations of the loop.
 PAUSE_TICKS: Final = 4
 # At shutdown, a node waits this long for its remaining messages to reach observers such as ``zmesh listen``.
 OBSERVERS_WAIT_S: Final = 1.0
@@ -194,7 +194,7 @@ class Groups:
         # This has each peer's membership record and the address of its publish socket, by node name.
         self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
-        # This maps the id of each agent that is in a queue group to its ``GroupMember.queues``.
+        # This maps an agent id to ``{group name: queue name}``, for the queue groups that the agent has joined.
         self._in_queues: dict[int, dict[str, str]] = {}
         self._is_wide = False
         self._has_few_members = True
@@ -238,8 +238,8 @@ class Groups:
     ) -> Receipt | None:
         """Publish a small message without waiting. Returns None if the caller must use ``publish`` instead.
 
-        This is the hot path. When an agent adds consecutive messages to the same frame, some checks run only for the
-        first message.
+        This is the hot path. It skips some checks if the same agent published the previous message of the unsent frame,
+        because that message has already passed them.
         """
         topic = self._published.get(group)
         if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
@@ -323,7 +323,7 @@ class Groups:
     async def _pause(self) -> None:
         """Yield to the event loop, at most every ``PAUSE_S``, so that background tasks can send messages.
 
-        Those tasks would starve if the program blocked the loop between publications, for example to read a camera.
+        Without this, a program that awaits nothing but ``publish`` could starve those tasks.
         """
         if self._runtime.clock() >= self._pause_at:
             for _ in range(PAUSE_TICKS):
@@ -411,7 +411,7 @@ class Groups:
         return receipt
 
     def _check_publish(self, from_agent: int, group: str | None) -> None:
-        """Raise ``Refused`` if the policy does not allow the agent to publish to the group, or to broadcast."""
+        """Raise ``Refused`` unless the policy lets the agent publish to ``group``. None stands for a broadcast."""
         act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
         self._runtime.access.check(act, target, from_agent)
 
@@ -459,7 +459,8 @@ class Groups:
         if not self._has_begun:
             await self._startup_peers.wait_until_complete()
         if is_broadcast and self._is_wide:
-            return  # broadcasts go along the trees, which need no subscriptions
+            # A large mesh forwards broadcasts from node to node, so there are no subscriptions to wait for.
+            return
         if not self._is_announced:
             self._is_announced = True
             self._announce_publisher()
@@ -484,11 +485,11 @@ class Groups:
         """Forget unused groups. Raises ``UsageError`` if there are still too many."""
         with suppress(TimeoutError):
             async with asyncio.timeout(GROUP_TIMEOUT_S):
-                # Yield first, so that pending messages are sent and their topics can become idle.
+                # A topic with unsent messages cannot be evicted, so let the event loop send them first.
                 await asyncio.sleep(0)
                 self.publisher.forget_idle()
                 while len(self._published) >= MAX_GROUPS:
-                    # More topics become idle as wildcard subscribers acknowledge their messages.
+                    # Wait and retry. A topic cannot be evicted while its messages are unacknowledged.
                     await asyncio.sleep(ROOM_INTERVAL_S)
                     self.publisher.forget_idle()
         if len(self._published) >= MAX_GROUPS:
@@ -511,15 +512,15 @@ class Groups:
                 self._retain(topic)
 
     def retain_last_values(self, group: str) -> None:
-        """Keep a group's latest values for late subscribers, with enough room for a message of the maximum size.
+        """Retain a group's latest messages for late subscribers, unless the group already has a ``Retention``.
 
-        Does nothing if a ``Retention`` already applies to the group.
+        The retention buffer is made large enough for the largest allowed message.
         """
         if self._retentions.of(group) is None:
             self.retain(group, Retention(limit_bytes=max(Retention().limit_bytes, self._runtime.max_message_bytes)))
 
     def _retain(self, topic: PublishedTopic) -> None:
-        """Configure which messages a topic retains. If several rules match the topic, the newest rule wins."""
+        """Give a topic the retention setting of the latest ``retain`` call that matches its group."""
         retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
         topic.retained = None if retention is None else retention.new_records()
 
@@ -577,8 +578,8 @@ class Groups:
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
         """Subscribe to a group, and return one ``TopicFeed`` for each live peer.
 
-        Subscribing can deliver retained messages, which starts their handlers eagerly. A handler cannot be started
-        eagerly from inside a task, so this method subscribes in an event loop callback.
+        Subscribing may call the agent's handler at once, with a retained message. The handler runs as its own task, and
+        asyncio cannot enter one task from inside another. This method therefore subscribes in an event loop callback.
         """
         subscribed: asyncio.Future[list[TopicFeed]] = self._runtime.loop.create_future()
 
@@ -607,7 +608,7 @@ class Groups:
         return await subscribed
 
     async def observe(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
-        """Subscribe an agent to groups as an observer, which skips messages rather than slow a publisher down.
+        """Subscribe an agent to groups as an observer. A slow observer misses messages, and never delays a publisher.
 
         The subscription lasts until the agent is closed. Raises ``Refused`` or ``UsageError``.
         """
@@ -698,10 +699,7 @@ class Groups:
         self._members.slow_consumers.forget(agent_id)
 
     def never_stall_for(self, agent_id: int) -> None:
-        """Never block publishers for this agent. If the agent is stuck, it misses messages instead.
-
-        This applies even if the agent is the only receiver.
-        """
+        """Make a stuck agent miss messages instead of blocking the publishers, even if it is their only subscriber."""
         self._members.slow_consumers.never_stall_for(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
@@ -712,7 +710,7 @@ class Groups:
     # -- peers ---------------------------------------------------------------------------------------------------------
 
     def connect(self, record: NodeRecord, address: PeerAddress | None, *, is_wide: bool) -> None:
-        """Add a peer, and subscribe to it if necessary. Broadcasts then wait for the peer to subscribe to this node.
+        """Add a peer, and set up the subscriptions between it and this node.
 
         ``address`` is the peer's publish endpoint, if known. ``is_wide`` is true if the mesh is too large for all nodes
         to subscribe to each other.
@@ -740,8 +738,8 @@ class Groups:
         The rule depends on the size of the mesh:
 
         - Up to ``FEW_MEMBERS`` nodes: subscribe even before the peer publishes.
-        - More nodes: subscribe once the peer publishes.
-        - So many nodes that broadcasts use trees: subscribe if the peer publishes and a local agent is in a group.
+        - Up to 32 nodes: subscribe once the peer publishes.
+        - Larger meshes: subscribe only if the peer publishes and a local agent is in a group.
         """
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
@@ -749,7 +747,7 @@ class Groups:
         if (record.publishes and is_in_groups) if self._is_wide else is_needed:
             self._subscribe_at(record, address)
         else:
-            # This also removes a subscription from before the peer restarted.
+            # If the peer has restarted, this also drops the subscription to its previous process.
             self.subscriptions.disconnect(record.node_id)
             if record.publishes:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
@@ -765,7 +763,7 @@ class Groups:
         return [record for node_id, (record, _) in self._peers.items() if node_id not in self._away]
 
     def act_as_client(self) -> None:
-        """Subscribe only to peers that publish, and join the broadcast trees as a client."""
+        """Mark this node as a client. A client subscribes to a peer only after that peer has started to publish."""
         self._is_client = True
         self.trees.act_as_client()
 
@@ -797,18 +795,18 @@ class Groups:
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-            # Subscribe to every peer, even if ``record.publishes`` is false. A peer that has only broadcast along the
-            # trees has not set that flag.
+            # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell
+            # which: a peer does not set that flag for broadcasts over the spanning trees.
             for record, address in self._peers.values():
                 if record.node_id not in self._away:
                     self._subscribe_at(record, address)
 
     def set_size(self, members: int) -> None:
-        """Record the mesh's size. Up to ``FEW_MEMBERS``, this node subscribes to new peers before they publish."""
+        """Record the number of nodes in the mesh. In a small mesh, this node subscribes to peers in advance."""
         self._has_few_members = members <= FEW_MEMBERS
 
     def peer_away(self, node_id: str) -> None:
-        """Stop waiting for a peer that is dead or has left, until it returns."""
+        """Mark a peer as dead or departed, so that publishing and subscribing do not wait for it."""
         self._away[node_id] = None
         self.trees.member_away(node_id)
         self.publisher.peer_away(node_id)
@@ -862,15 +860,15 @@ SPARE_TOPICS: Final = 5000
 # The publisher remembers the next message number of this many evicted topics, so that their numbering can continue. The
 # limit matches ``MAX_TOPICS_PER_PEER``, the number of topics that a subscriber tracks for each publisher.
 MAX_PAST_TOPICS: Final = 20_000
-# The publisher remembers up to this many subscribed groups per peer, to check them when the policy changes. A peer that
-# exceeds the limit is checked as if it had subscribed to all groups.
+# The publisher remembers each peer's subscriptions, in order to authorize them again when the policy changes. A peer
+# with more than this many subscriptions is treated as a subscriber of all groups.
 MAX_GRANTED: Final = 100
-# The publisher remembers the subscribed groups of at most this many nodes. Beyond the limit, it disconnects the oldest
-# subscriber. A subscriber that is still running then subscribes again.
+# The publisher remembers the subscriptions of at most this many nodes. To make room, it forgets and disconnects the
+# oldest subscriber. If that node is still alive, it reconnects and subscribes again.
 MAX_GRANTED_NODES: Final = 10_000
 LAG_CHECK_S: Final = 1.0
-# Every topic control message has a message number (its ``position``). A wildcard pattern has no messages of its own, so
-# its control messages use this placeholder.
+# This is a placeholder for the required field ``TopicControl.position``, which normally holds a message number.
+# Wildcard subscriptions need it, because messages are numbered per topic and a wildcard covers many topics.
 NOTHING_PUBLISHED: Final = 1
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 FROM_SUBSCRIBERS: Final = (
@@ -918,11 +916,12 @@ class Publisher:
         # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
         # again, message ids would repeat, and subscribers could drop new messages as duplicates.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        # A topic that is not in ``_past`` starts its numbering here. ``_past`` drops old entries when it is full, so
-        # this number is kept above every message number that those topics have used.
+        # This holds the first message number for any topic that is not in ``_past``. When ``_past`` overflows and drops
+        # a topic, this number is raised above that topic's last message number, so that no number is reused.
         self._other_past = PastTopic()
         self._patterns = PatternSubscribers()
-        # This maps each topic that may have unacknowledged messages to the time of its next check.
+        # These topics may have unacknowledged messages. Each value is the time at which ``tick`` next checks the topic
+        # for overdue acknowledgements.
         self._behind: dict[PublishedTopic, float] = {}
         # These nodes have said that they will not subscribe to broadcasts, so publishing does not wait for them.
         self._declined: dict[str, None] = {}
@@ -969,12 +968,12 @@ class Publisher:
         return topic
 
     def flush(self) -> None:
-        """Send what was published in this tick of the loop."""
+        """Send the buffered messages now, instead of waiting for the event loop to send them."""
         self._parts.flusher.send_now()
 
     @property
     def is_sending(self) -> bool:
-        """Whether a subscriber that can be reached still lacks a message."""
+        """Whether any reachable subscriber has yet to receive a published message."""
         nodes = [
             one for one in self._large.busy_nodes() + self.conflating_publisher.busy_nodes() if one not in self._away
         ]
@@ -1011,7 +1010,7 @@ class Publisher:
         return topic_of(group) in self._topics
 
     def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
-        """Deliver to a local agent the ``last`` newest retained messages of each topic that matches ``group``."""
+        """Deliver retained messages to a local agent: up to ``last`` from each topic that matches ``group``."""
         for topic in self._topics.values():
             if topic.matches(group):
                 topic.deliver_retained(agent_id, last)
@@ -1033,7 +1032,7 @@ class Publisher:
                     feed.offer_retained(group, topic.retained.last_records(request.last))
 
     def count_durable(self, from_agent: int, group: str, size: int) -> None:
-        """Count a durable message in its topic's statistics. Ordinary messages are counted when they are sent."""
+        """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""
         self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
@@ -1108,9 +1107,10 @@ class Publisher:
             self.disconnect(next(iter(self._granted)))
 
     def _granted_too_much(self) -> list[str]:
-        """Return the peers that may still be receiving messages that the policy now forbids.
+        """Return the peers that have subscribed to a group that the policy now forbids.
 
-        This avoids ``access.may``, which would record a refusal even for a peer that has already unsubscribed.
+        This reads the policy directly, because ``access.may`` records each refusal. A peer that has since unsubscribed
+        should not be recorded as refused.
         """
         access = self._runtime.access
         if (policy := access.enforced) is None:
@@ -1127,7 +1127,7 @@ class Publisher:
         self._publish_socket.cut(node_id)
 
     def _may_subscribe(self, node_id: str, group: str | None) -> bool:
-        """Whether a peer may subscribe to a group, or to all groups of a pattern. Broadcasts are for everybody."""
+        """Whether the policy lets a peer subscribe to a group or pattern. Broadcasts (None) are always allowed."""
         return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
 
     def policy_changed(self) -> None:
@@ -1209,11 +1209,11 @@ class Publisher:
             topic.update_room()
 
     def forget_incarnation(self, node_id: str) -> None:
-        """Forget the subscriptions of a peer's earlier incarnation.
+        """Forget a peer's subscriptions, because its incarnation number has changed.
 
-        A peer can get a new incarnation without restarting, so it may still need its wildcard and ``newest=True``
-        subscriptions. This method asks the peer about each of them with a TAIL message. If the peer acknowledges the
-        message, that subscription is restored.
+        Usually the peer has restarted, but a running peer can also raise its number. This method therefore sends a TAIL
+        message for each wildcard or ``newest=True`` subscription. If the peer still wants the subscription, it
+        acknowledges the message, and this node restores the subscription.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -1270,8 +1270,8 @@ class Publisher:
         elif topic is not None:
             self._receive_topic_control(node_id, control, topic)
         elif control.kind is TopicControlKind.POSITION:
-            # Only subscribers send POSITION, but this node has no such subscription. A delayed UNSUBSCRIBED may have
-            # removed the subscription after the peer left the group and rejoined. Subscribe the peer again.
+            # POSITION is an acknowledgement, so the peer believes that it is subscribed. Restore its subscription. This
+            # happens when a peer leaves a group and rejoins, and its UNSUBSCRIBED message arrives late.
             self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
@@ -1287,8 +1287,8 @@ class Publisher:
                 self._declined[node_id] = None
                 self.stop_expecting(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
-                # The peer may have left this wildcard pattern too. To find out, send it another confirmation. The peer
-                # replies with POSITION if it is still subscribed, and with UNSUBSCRIBED otherwise.
+                # The peer also has a wildcard subscription that matches this topic. Send SUBSCRIBED to find out whether
+                # the peer still wants that subscription. If not, the peer replies with UNSUBSCRIBED.
                 self._confirm_pattern(node_id, topic_of(pattern))
         else:
             topic.send_retained(node_id, control)
@@ -1299,7 +1299,8 @@ class Publisher:
         if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
         if control.kind is TopicControlKind.POSITION:
-            # Only subscribers send POSITION. Subscribe the peer again, in case a delayed UNSUBSCRIBED has removed it.
+            # POSITION is an acknowledgement, so the peer believes that it is subscribed. Restore its subscription, in
+            # case an outdated UNSUBSCRIBED message has removed it.
             self._subscribe_pattern(node_id, control.topic)
         elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
             self.conflating_publisher.unsubscribe(node_id, control.topic)
@@ -1316,8 +1317,8 @@ class Publisher:
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
             else:
-                # ``due`` covers only the messages published so far, and publishing does not reschedule this check. A
-                # new message can be overdue after ``TAIL_WAIT.first_s``, so check at least that often.
+                # Check again within the acknowledgement timeout, ``TAIL_WAIT.first_s``. A message that is published
+                # from now on could time out before ``due``, and publishing does not schedule a check.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S

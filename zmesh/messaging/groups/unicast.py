@@ -29,11 +29,12 @@ from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, Unic
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 from zmesh.messaging.runtime import NodeRuntime
 
-# A large payload must arrive before the header that describes it. Headers are therefore sent with normal priority: the
-# receiver reads a frame's urgent records first, so an urgent header could overtake its payload.
+# A large message is sent as two records: first the payload, then a header that describes it. The header always has
+# normal priority, because a high-priority header could overtake the payload.
 NORMAL: Final = int(MessagePriority.NORMAL)
 HIGH: Final = int(MessagePriority.HIGH)
-# To detect a duplicate retransmission, it is enough to compare this many bytes after the topic prefix.
+# A published frame starts with its topic name. The name and this many further bytes identify the frame, so they are
+# used to detect duplicate retransmissions.
 HEADER_BYTES: Final = 40
 
 
@@ -50,7 +51,7 @@ class UnicastChannel:
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
         # This keeps the last large payload from each node, until the header that describes it arrives.
         self._bodies: dict[str, bytes] = {}
-        # This is the largest body that each peer accepts, in bytes. It is 0 for earlier versions, which accept none.
+        # This maps each peer to the largest body that it accepts, in bytes. Older zmesh versions have the limit 0.
         self.limits: dict[str, int] = {}
         # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
         self.taking_repairs: dict[str, None] = {}
@@ -78,7 +79,7 @@ class UnicastChannel:
         self._bodies.pop(node_id, None)
 
     def send_control(self, node_id: str, header: UnicastMessage) -> None:
-        """Send a header without a body. This bypasses flow control, because callers send few headers at a time."""
+        """Send a header without a body. This bypasses flow control, so callers must send only a few at a time."""
         if node_id == self._runtime.node_id:
             self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
@@ -93,7 +94,7 @@ class UnicastChannel:
         return number
 
     def is_too_large(self, node_id: str, size: int) -> bool:
-        """Whether ``size`` exceeds the peer's limit for bodies. False if the limit is unknown."""
+        """Whether a payload of ``size`` bytes is too large for the peer. Returns False if its limit is unknown."""
         return size > self.limits.get(node_id, size)
 
     def report_too_large(self, node_id: str, prefix: str, number: int, size: int) -> None:
@@ -110,7 +111,8 @@ class UnicastChannel:
     ) -> int:
         """Pass each incoming header to its handler, together with the body that arrived just before the header.
 
-        Returning 0 releases the link's credit immediately. Subscriptions have their own flow control.
+        Returns the amount of the link's credit to hold back. This is always 0, because each subscription applies its
+        own backpressure.
         """
         node_id = outbox.origin.node_id
         for payload in record_group.payloads:
@@ -139,7 +141,7 @@ class LargeMessages:
         # - a negative number, for a page of retained messages
         # - the leading bytes, for a retransmission
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
-        # ``progressing`` saves each node's latest acknowledgement number here, to compare it on the next call.
+        # This maps each node to the last record number that it had acknowledged when ``progressing()`` last ran.
         self._acked: dict[str, int] = {}
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
@@ -148,11 +150,10 @@ class LargeMessages:
             self._start(node_id, topic, frame.first, frame)
 
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
-        """Retransmit a published frame or a page of retained messages.
+        """Retransmit ``data``, which is a published frame or a batch of retained messages.
 
-        If the link has room, the data is added to the link's next frame. Otherwise a background task sends it under
-        flow control. A subscriber may request many frames at once, and sending them all immediately would flood a slow
-        link.
+        If the link has room, the data goes into the link's next frame. Otherwise a background task sends the data under
+        flow control, so that a burst of retransmissions cannot flood a slow link.
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local

@@ -1,4 +1,4 @@
-"""The states of an attempt, and its tasks."""
+"""Tracks the state and the asyncio tasks of one attempt to run a job."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK
 
 class AttemptState(enum.Enum):
     RUNNING = enum.auto()
-    # The job was cancelled, but its function gets ``CancelledError`` only after the replay has ended.
+    # The job was cancelled. Its function first replays the steps of earlier attempts, and then gets ``CancelledError``.
     CANCEL_PENDING = enum.auto()
     # The function has received ``CancelledError``, and may run more steps to clean up.
     CLEANING_UP = enum.auto()
     ENDED = enum.auto()  # The function has returned or raised.
-    # The deployed code cannot replay the job's history, so the job waits for a rollback or an operator.
+    # The deployed code cannot replay the job's history. The job waits for compatible code, or for an operator.
     BLOCKED = enum.auto()
     # The attempt was interrupted, because the job is moving to another worker or has run out of time.
     STOPPED = enum.auto()
 
 
-# An attempt never leaves these states, and can no longer start or record operations.
+# These states are final. An attempt in a final state cannot start steps or record their results.
 FINAL: Final = (AttemptState.ENDED, AttemptState.BLOCKED, AttemptState.STOPPED)
 SUCCESSORS: Final = {
     AttemptState.RUNNING: (AttemptState.CANCEL_PENDING, *FINAL),
@@ -45,7 +45,7 @@ class Lifecycle:
         self.progressed_at = self.loop.time()
         self.cancel_delivered = asyncio.Event()
         self._tasks = tasks
-        # The main task runs the job's function. The others run its open operations and background work.
+        # ``_main`` runs the job's function. The tasks in ``_others`` run the job's steps and zmesh's background work.
         self._main: asyncio.Task[Any] | None = None
         self._others: dict[object, asyncio.Task[Any]] = {}
 
@@ -77,9 +77,9 @@ class Lifecycle:
             self._cancel_main()
 
     def stop_after_cleanup(self, grace_s: float) -> None:
-        """Stop the attempt, with a grace period if the job's function is cleaning up after a cancellation.
+        """Stop the attempt, but give a cancelled job's function ``grace_s`` seconds to finish its cleanup.
 
-        The function gets ``grace_s`` seconds to finish. Running steps and other operations are cancelled immediately.
+        The grace period covers only the function's own code. Any step that is running is cancelled immediately.
         """
         if self.state is AttemptState.CLEANING_UP:
             self._move_to(AttemptState.STOPPED)
@@ -103,16 +103,17 @@ class Lifecycle:
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
         if self._main is not None and self.state is not AttemptState.STOPPED:
-            # Several cancellations may be pending: before Python 3.13, a failed TaskGroup leaves one behind.
+            # The count can exceed 1: before Python 3.13, a failed TaskGroup can cancel its parent task without calling
+            # ``uncancel()`` afterwards.
             while self._main.cancelling():
                 self._main.uncancel()
         self._main = None
 
     def _cancel_main(self) -> None:
-        """Cancel the task that runs the job's function, unless that is the current task.
+        """Cancel the task that runs the job's function.
 
-        In that case, the caller raises ``CancelledError`` directly. Calling ``cancel()`` as well would leave a
-        cancellation pending, which would interrupt the task's next store write.
+        Does nothing when called from that task, which must raise ``CancelledError`` itself. A task that called its own
+        ``cancel()`` would be interrupted again later, while writing to the job store.
         """
         if self._main is not None and self._main is not asyncio.current_task(self.loop):
             self._main.cancel()
@@ -120,7 +121,7 @@ class Lifecycle:
     # -- the other tasks -----------------------------------------------------------------------------------------------
 
     def track(self, owner: object) -> None:
-        """Have the current task cancelled when the attempt ends, unless ``untrack`` is called first."""
+        """Register the current task to be cancelled when the attempt ends. ``untrack(owner)`` undoes this."""
         task = asyncio.current_task()
         if task is not None:
             self._others[owner] = task
@@ -143,7 +144,7 @@ class Lifecycle:
         try:
             await work()
         except asyncio.CancelledError:
-            # Once the attempt is over, its store writes raise ``CancelledError``, which can be ignored.
+            # This is expected once the attempt is over: any write to the job store then raises ``CancelledError``.
             if not self.is_over:
                 raise
         finally:
