@@ -1,4 +1,4 @@
-"""Measures the reach, speed and traffic of broadcast trees in large simulated meshes.
+"""Measures the delivery ratio, latency and traffic of broadcast trees in large simulated meshes.
 
 Run: ``python perf/broadcast.py --case steady --nodes 1000``.
 
@@ -270,7 +270,10 @@ def _publish_in_turn(mesh: TreeMesh, publishers: list[str], rounds: int) -> int:
 
 
 def crash(nodes: int, seed: int, _scale: float) -> Measured:
-    """Kill most nodes at once, but keep them listed as members, so that the broadcast trees must repair themselves."""
+    """Kill most nodes at once, and measure how the broadcast trees recover.
+
+    The dead nodes stay in the membership list, so the survivors must detect the failures themselves.
+    """
     mesh = TreeMesh(nodes, seed)
     mesh.grow(3.0)
     victims = mesh.random.sample(mesh.names, int(CRASH_SHARE * nodes))

@@ -2,8 +2,8 @@
 
 Run: ``python perf/simulator.py``.
 
-- ``engine/N``: the bare event loop, with N hosts that each send a heartbeat to up to ten others once per second.
-- ``seeds/SUBJECT``: complete trials of zmesh's state machines, with faults and checkers.
+- ``engine/N``: only the event loop, with N hosts that each send a heartbeat to up to ten others once per second.
+- ``seeds/SUBJECT``: the simulated test named SUBJECT, including its fault injection and invariant checks.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class Adapter(ABC):
             try:
                 await self.request(payload)
             except TimeoutError:
-                continue  # The request is reported as lost.
+                continue
             answered += 1
         return answered
 

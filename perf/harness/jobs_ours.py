@@ -149,7 +149,7 @@ class Commands:
         await _many(lambda _: remote.spawn(float(duration_s), data), int(count))
 
     async def read_output(self, jobs: str, tokens: str) -> dict[str, float]:
-        """Spawn jobs that emit tokens, and return the percentiles of the tokens' delays."""
+        """Spawn jobs that stream output like a language model. Return the latency percentiles of the output tokens."""
 
         async def read(_: int) -> list[int]:
             job = await self._network.remote(emits).spawn(int(tokens))

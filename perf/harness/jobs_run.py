@@ -108,7 +108,7 @@ def measure_kill(whom: str, loop: str, _scale: float) -> Measured:
 def measure_crowd(loop: str, scale: float) -> Measured:
     """Compare the CPU time per job in a long and a short queue, with three voters, a worker and a client.
 
-    The short queue is refilled many times, so that its cost also includes Raft snapshots.
+    The short queue is filled and emptied many times, so that both measurements write enough to trigger Raft snapshots.
     """
     queued, few = max(4, int(QUEUED * scale)), max(2, int(FEW * min(1.0, 10 * scale)))
 
@@ -262,7 +262,7 @@ def fetch(rival: str) -> str:
 
 
 def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
-    """Measure the throughput and start latency of each job queue. The queues take turns at going first."""
+    """Measure the throughput and start latency of each job queue. Each round starts with a different system."""
     wanted = [case for case in (RATE, START) if results.wants(case)]
     rivals = [rival for rival in PACKAGES if wanted and rival in (options.rival or PACKAGES)]
     print("", *map(fetch, rivals), sep="\n")
@@ -279,7 +279,7 @@ def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
 
 
 def compare_workers(results: Results, options: argparse.Namespace, loop: str) -> None:
-    """Measure many workers of zmesh and of Celery. The two systems take turns at going first."""
+    """Compare the CPU time per job of zmesh and Celery, when each system has many workers."""
     loads = [load for load in JOBS_BY_LOAD if results.wants(f"{load}/workers")]
     if not loads:
         return

@@ -27,16 +27,17 @@ logger = logging.getLogger("zmesh")
 # The node checks at this interval whether its work has finished. Signalling an event instead would slow down every
 # handler.
 POLL_INTERVAL_S: Final = 0.02
-# A peer that does not reply within this time is stalled, and must not delay the shutdown.
+# During shutdown, the node makes a round trip to each peer. This timeout keeps a hung peer from blocking the shutdown.
 ROUND_TRIP_S: Final = 2.0
 
 
 class GracePeriod:
     """Waits for the running calls and jobs of a node that is about to leave.
 
-    The node announces maintenance, so that callers choose other workers, and waits for the announcement to spread.
-    Earlier calls may still be in flight, so it then makes a round trip to each connected peer, which ensures that those
-    calls have arrived. Finally, it waits until no handler and no job is running.
+    1. Announce that the node is in maintenance, so that callers choose other workers.
+    2. Wait for the announcement to reach all nodes.
+    3. Make a round trip to each connected peer. Links preserve order, so the peer's earlier calls have then arrived.
+    4. Wait until no handler and no job is running.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
@@ -72,7 +73,10 @@ class GracePeriod:
             )
 
     async def end(self, coordination: Coordination, timeout_s: float) -> None:
-        """Hand unfinished jobs over to other workers, before shutdown code closes resources that the jobs need."""
+        """Hand unfinished jobs over to other workers.
+
+        Call this before the application's shutdown code, which may close resources that the jobs are using.
+        """
         from zmesh.coordinator.coordination import end_shutdown
 
         await end_shutdown(coordination, timeout_s)

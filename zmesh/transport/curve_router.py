@@ -1,7 +1,8 @@
 """``CurveRouter``: a ROUTER socket for programs outside the mesh, presented as a set of authenticated connections.
 
-A ROUTER hides its connections, and a client can choose its routing id. So the ZAP handler gives each connection a
-unique ``User-Id``, which arrives with every frame, and the socket's monitor reports when the connection ends.
+ZeroMQ identifies a client only by its routing id, which the client can forge. So the authentication (ZAP) handler gives
+each connection a unique ``User-Id``. ZeroMQ attaches that id to every received frame. A socket monitor reports when a
+connection closes.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the even
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
 # When the socket closes, it keeps sending queued messages for up to this long.
 LINGER_MS: Final = 200
-# A blocked send polls, because a ROUTER cannot report which of its connections has room again.
+# A send is retried with this backoff while the client's queue is full. A ROUTER cannot signal when that queue has room.
 SEND_RETRIES: Final = Backoff(0.001, 0.1)
-# These set the interval between size checks of partly received messages. Each check visits all connections, so each
-# connection lengthens the interval, to limit CPU time.
+# The router periodically checks all connections for oversized messages. To limit CPU time, the interval between checks
+# grows with the number of connections.
 SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
 # This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
@@ -45,7 +46,10 @@ class ConnectionListener(Protocol):
     """The callbacks through which a ``CurveRouter`` reports clients and messages to its owner."""
 
     def admit(self, key: bytes, address: str) -> None:
-        """Raise ``Refused`` to reject a public key, or another ``NetworkError`` to make its client retry."""
+        """Decide whether the client with the public key ``key`` may connect.
+
+        Raise ``Refused`` to reject the client. Raise any other ``NetworkError`` to make the client try again.
+        """
 
     def handshake_failed(self) -> None:
         """Report a client that does not use CURVE, or has a wrong server key. ZeroMQ does not give its address."""
@@ -93,7 +97,7 @@ class CurveConnection:
         return True
 
     async def send(self, frames: Sequence[bytes]) -> None:
-        """Send a message, waiting while the client does not read."""
+        """Send a message. If the client's send queue is full, wait until it has room."""
         async with self._waiting:
             pause_s = 0.0
             while not self.try_send(frames):
@@ -115,11 +119,10 @@ class CurveConnection:
 
 
 class CurveRouter:
-    """A listening ROUTER with CURVE, on the running event loop.
+    """A ROUTER socket that accepts CURVE clients, and serves them on the running event loop.
 
-    The socket has its own ZeroMQ context, so its clients share neither the authentication (ZAP) handler nor the I/O
-    thread with the node's peers. Authentication runs on the event loop. A separate thread would not help, because a new
-    client cannot be served while the loop is blocked.
+    The socket has its own ZeroMQ context. This gives it an I/O thread and an authentication (ZAP) handler that are
+    separate from those of the node's other sockets.
     """
 
     def __init__(self, host: str, port: int, secret_key: bytes, listener: ConnectionListener) -> None:
@@ -235,15 +238,18 @@ class CurveRouter:
             self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
 
     def _read_and_check_sizes(self) -> None:
-        """Read the waiting messages before ``_check_sizes`` runs, or it would count them as one oversized message."""
+        """Read the complete messages, and then run ``_check_sizes``.
+
+        The check counts all unread bytes as one message, so a backlog of small messages could look oversized.
+        """
         self._read_soon()
         self._size_check = self._loop.call_soon(self._check_sizes)
 
     def _check_sizes(self) -> None:
-        """Disconnect the clients that never finish a message.
+        """Disconnect each client whose partly received message exceeds ``MAX_FRAME_BYTES``.
 
-        ZeroMQ buffers the frames of a multipart message without a limit, and reveals nothing before the last one. Only
-        the kernel's counters show how much has arrived.
+        ZeroMQ buffers a multipart message until the last frame arrives, and does not limit or report the total size. So
+        this method gets the size from the kernel's TCP byte counters.
         """
         self._size_check = None
         self._track()
@@ -292,10 +298,9 @@ class CurveRouter:
             self._listener.receive(connection, frames)
 
     def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
-        """Register a connection when its first message is read.
+        """Create and register a ``CurveConnection`` when a client's first message is read.
 
-        The client may already have disconnected. The file descriptor is then closed or reused, and this method returns
-        a connection that has ended.
+        If the client has disconnected since it sent that message, the returned connection is already closed.
         """
         self._track()
         connection = CurveConnection(self, routing_id, frame)

@@ -40,7 +40,7 @@ KEPT_DIVISOR: Final = 16
 # finished, or when the newly finished jobs add up to 1/16 of the size limit.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
-# This limits both the jobs that one transaction deletes, and the number of concurrent transactions.
+# Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
 BATCH: Final = MAX_TXN_OPERATIONS // 5
 _ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
 _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
@@ -49,13 +49,13 @@ _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 class JobRetention:
     """Limits the number, age and total size of one function's finished jobs.
 
-    Successful jobs form one group. Failed and cancelled jobs form another, because somebody may still want to inspect
-    or retry them. Each group may use half of the size limit, plus whatever the other group leaves unused.
+    Failed and cancelled jobs are counted separately from successful jobs, so that many successes cannot push out a
+    failure before somebody has inspected it. Each of the two categories may use half of the size limit, plus whatever
+    the other leaves unused.
 
     A child job is kept while its parent may still run. If the child were deleted, the parent would spawn it again.
 
-    Any node that has ended a job may prune. Concurrent pruning is safe, because each deletion is a compare-and-swap on
-    the job's entry in the list of finished jobs.
+    Several nodes can safely prune at the same time, because each deletion is a compare-and-swap.
     """
 
     def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime) -> None:
@@ -71,7 +71,8 @@ class JobRetention:
     def record_end(self, done: TxnDone, size: int) -> None:
         """Count a finished job of ``size`` bytes, and start pruning if pruning is due.
 
-        ``done`` is the result of the transaction that ended the job. Its first answer is a count of finished jobs.
+        ``done`` is the result of the transaction that finished the job. ``done.answers[0]`` is the number of jobs that
+        have finished so far.
         """
         self._bytes_since_prune += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
@@ -103,8 +104,8 @@ class JobRetention:
                     await retry_until_available(self._record_cause, cause)
                 await self._delete_in_batches(expired)
         except NetworkError as error:
-            # Pruning can fail, for example on a node that is allowed to cancel jobs but not to delete their steps. A
-            # worker will prune the jobs later.
+            # For example, the access policy may forbid this node to delete job data. A worker will prune the jobs
+            # later.
             logger.debug("cannot remove finished jobs right now: %s", error)
 
     async def entries(self) -> list[KeyValue]:
@@ -113,7 +114,7 @@ class JobRetention:
         return entries
 
     async def delete_early(self, entries: Sequence[KeyValue]) -> None:
-        """Delete jobs to make room in the store, except for those that have only just ended."""
+        """Delete the finished jobs in ``entries`` to free space. Jobs that finished very recently are kept."""
         recent_key = f"{self._keys.ended}{self._runtime.wall_ms() - RECLAIM_AFTER_MS:015d}"
         if expired := await self._unneeded([(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]):
             await self._record_cause(f"the store used {self._budget.usage}: raise store_limit_bytes or etcd's quota")
@@ -180,7 +181,7 @@ class JobRetention:
                 writes.append(Delete(keys.status + job.job_id))
                 writes.append(Delete(keys.result + job.job_id))
                 if job.is_done is False:
-                    # A cancelled job still has its key in the queue if no worker has run its cleanup steps.
+                    # A cancelled job may still be queued, waiting for a worker to run its cleanup. Dequeue it too.
                     writes.append(Delete(keys.open + job.job_id))
             if job.has_only_log and job.is_done:
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))

@@ -1,10 +1,11 @@
 """Publish/subscribe: one message for many agents.
 
 Agents join a *group* by its name or by a wildcard pattern. Each publishing node has a *topic* for each group, which
-numbers its messages and sends them over a PUB socket. PUB/SUB drops messages silently, so subscribers report their
-positions, and gaps are repaired over the links. There are three kinds of membership: an ordinary member gets every
-message, a *queue group* gives each message to one of its members, and a *conflating* member (``newest=True``) gets only
-the latest message of each key. A *broadcast* is a topic that all agents receive.
+numbers its messages and sends them over a PUB socket. PUB/SUB drops messages silently, so subscribers report how far
+they have received. The publisher resends any missing messages over the reliable links.
+
+By default, each member of a group gets every message. In a *queue group*, each message goes to only one member. A
+*conflating* member (``newest=True``) gets only the latest message of each key. A *broadcast* goes to all agents.
 
 - ``publisher``: ``Groups``, the entry point, and ``Publisher``, which manages topics and their subscribers.
 - ``topics``: one published topic, from ``append`` to the frame.

@@ -24,8 +24,8 @@ from zmesh.security.protocol.chains import show_span
 from zmesh.transport.interfaces import PeerAddress
 
 OVERSIZE: Final = "oversize_message"
-# Clock skew above this limit is reported. Skew is estimated from a frame's timestamp, so the limit must exceed the time
-# for which a busy machine may leave a frame unread.
+# An incident is reported if a peer's clock differs from the local clock by more than this. The limit is generous,
+# because the difference is estimated from a frame's timestamp, and a delayed frame looks like a slow clock.
 MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
@@ -73,9 +73,9 @@ class LinkTable:
         self._clock_skews_ms: dict[str, int] = {}
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
-        # ``on_renewed`` is called when a session is replaced although neither node has restarted. The nodes have lost
-        # their state about each other, and must request it again. The callbacks run before any record of the new
-        # session is read.
+        # ``on_renewed`` is called when a session is replaced although neither node has restarted. Messages of the old
+        # session may have been lost, so the callbacks must resynchronize with the peer. They run before any record of
+        # the new session is read.
         self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []
         self.on_disconnected: list[Callable[[str], None]] = []
@@ -102,8 +102,8 @@ class LinkTable:
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
-        # Session numbers must increase, even across restarts. So the counter starts at the node's incarnation, which is
-        # based on the process's start time. A timestamp per session would be unsafe, because the clock can be set back.
+        # Session numbers must increase, even across restarts. So this counter starts at the node's incarnation, which
+        # grows with each restart.
         self._last_session += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
@@ -121,7 +121,10 @@ class LinkTable:
         return link
 
     def renew(self, node_id: str) -> None:
-        """If this node has abandoned its session with a live peer, start a new session so that the peer finds out."""
+        """Create a new link to a peer whose previous link this node has closed.
+
+        The new link tells the peer that the old session has ended. Does nothing if the peer has restarted.
+        """
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
             self.link_to_node(node_id)
@@ -172,9 +175,9 @@ class LinkTable:
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        Returns True if the frame was a bare acknowledgement that unblocked senders. The caller should then read all
-        waiting frames before it yields to the event loop. Those frames may grant more credit, so the senders will block
-        less often.
+        Returns True if the frame contained only an acknowledgement, and woke tasks that were waiting to send. The
+        caller should then read the remaining frames before it lets those tasks run. The remaining frames may grant more
+        credit, so the tasks can send more before they block again.
         """
         if not self._timers.is_awake:
             self._timers.wake()
@@ -291,7 +294,7 @@ class LinkTable:
             self._finder.want(node_id)
 
     def awake(self) -> list[Link]:
-        """The links that are connected, or have something to do."""
+        """Return the links that are connected or have pending work."""
         return list(self._awake)
 
     def tick(self, now: float) -> float:
@@ -309,7 +312,7 @@ class LinkTable:
     # -- closing -------------------------------------------------------------------------------------------------------
 
     def close(self, node_id: str, reason: str) -> None:
-        """Close the link to a peer, and report what the peer has not acknowledged."""
+        """Close the link to a peer. Unacknowledged messages fail with ``PeerLost``."""
         link = self.by_node.pop(node_id, None)
         if link is not None:
             self._timers.wake()
@@ -323,7 +326,7 @@ class LinkTable:
             self._links_owing_ack.pop(link, None)
 
     def forget_peer(self, node_id: str, reason: str) -> None:
-        """Close the link to a peer, and forget its address: nothing may be sent to it any more."""
+        """Close the link to a peer, and forget the peer's address, so that nothing more can be sent to the peer."""
         self.forget_sessions(node_id, reason)
         self.forget_address(node_id)
 
@@ -333,21 +336,25 @@ class LinkTable:
         self._clock_skews_ms.pop(node_id, None)
 
     def forget_sessions(self, node_id: str, reason: str) -> None:
-        """Close the link to a peer, and forget the peer's session numbers.
+        """Close the link to a peer, and forget the peer's last session number.
 
-        This is needed when a peer restarts with its clock set back. Otherwise, its new sessions would look outdated.
+        Session numbers are based on a process's start time. A peer that restarts with its clock set back therefore uses
+        lower numbers than before. Without this call, its frames would be dropped as stale.
         """
         self.close(node_id, reason)
         self._closed_sessions.pop(node_id, None)
 
     def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
-        """Free the inbound session of a peer that has been absent for a long time, if that is safe.
+        """Forget the inbound session of a long-absent peer, unless the session is needed to detect duplicates.
 
-        If the peer ``may_return``, the session is normally kept to detect duplicates.
+        If ``may_return`` is false, the peer will resend nothing, so the session is always forgotten.
 
-        However, a partly received message can occupy 64 MiB. A session that holds one is freed if the peer is known to
-        have received an acknowledgement. Such a peer has discarded its first frames, so it cannot resend the session
-        from the start. If the peer returns, this node rejects the session, and the peer's agents get ``PeerLost``.
+        Otherwise, the session is forgotten only if both of these conditions hold:
+
+        - The session holds a partly received message, which can occupy 64 MiB.
+        - The peer has received an acknowledgement, so it can no longer resend the session from the start.
+
+        If that peer returns, this node rejects its frames, and the peer's agents get ``PeerLost``.
         """
         inbound = self._closed_sessions.get(node_id)
         if inbound is None:
@@ -357,7 +364,7 @@ class LinkTable:
             del self._closed_sessions[node_id]
 
     def replace(self, link: Link) -> Link:
-        """Replace a link whose session the peer has refused, and report what was not acknowledged."""
+        """Replace a link whose session the peer has rejected. Unacknowledged messages fail with ``PeerLost``."""
         self.close(
             link.node_id,
             f"node {link.node_id} rejected this node's session: that node has restarted, or a message exceeded its "
@@ -366,7 +373,7 @@ class LinkTable:
         return self._new_link(link.node_id, 0)  # The peer's incarnation is unknown until it responds.
 
     def set_incarnation(self, reason: str) -> None:
-        """Close all links after this node's incarnation has increased. New session numbers start at that value."""
+        """Restart all sessions. Call this after this node's incarnation has increased."""
         self._last_session = max(self._last_session, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):
             self.close(node_id, reason)

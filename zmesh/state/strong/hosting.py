@@ -40,10 +40,11 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 
 logger = logging.getLogger("zmesh.strong")
 
-# This is the head start that the best-ranked node gets when a Raft replica needs a new host.
+# When no node is running a replica, the preferred host starts it immediately. Other nodes wait this long before they
+# try.
 PRECEDENCE_S: Final = 1.0
-# A node hands a replica over when a better-suited node is up, but pings that node first. ``ASK_AGAIN`` is the backoff
-# if the ping gets no answer. ``OFFER_AGAIN`` is the backoff if the node answers, but then does not take the replica.
+# Before a node hands a replica over, it pings the new host. ``ASK_AGAIN`` is the retry backoff if the new host does not
+# answer. ``OFFER_AGAIN`` is the retry backoff if the new host answers but never starts the replica.
 ASK_AGAIN: Final = Backoff(4.0, 60.0)
 OFFER_AGAIN: Final = Backoff(4.0, 3600.0)
 # After this long without a leader, a node starts every replica in its home directory, not only the known voters. The
@@ -58,9 +59,9 @@ HAND_OVER_S: Final = 0.5
 
 @dataclass
 class _Offer:
-    """The retry state for handing a replica over to one better-ranked node."""
+    """The retry state for handing a replica over to another node."""
 
-    # This is the incarnation of the better-ranked node. If it changes, that node has restarted, and the backoff resets.
+    # This is the target node's incarnation. The backoff is reset when the target node restarts.
     incarnation: int
     next_at: float = 0.0
     ask_again_s: float = 0.0
@@ -68,7 +69,7 @@ class _Offer:
 
 
 class HostedReplica:
-    """A Raft replica whose file lock this node holds. The replica's file may not exist yet."""
+    """A Raft replica that this node has locked. A node can lock a replica before it creates the replica's file."""
 
     def __init__(self, name: str, storage: ReplicaStorage, server: StrongServer, lifecycle: ReplicaLifecycle) -> None:
         self.name = name
@@ -87,15 +88,16 @@ class HostedReplica:
 
 
 class ReplicaHost:
-    """Keeps the machine's replica running in one of its processes. Used on the event loop's thread.
+    """Runs this machine's Raft replica when this node is the best host for it.
 
-    A process must hold a replica's file lock to open its files, and the lock is released when the process exits. So at
-    most one process runs a replica, and Raft sees a change of host as an ordinary restart. The replica continues from
-    its files, and late messages from its previous host look like messages that the network has delayed.
+    Several nodes on a machine can access the replica's files. A file lock ensures that only one node runs the replica.
+    When that node exits, another node takes the lock and continues from the same files. To Raft, this looks like an
+    ordinary restart. A node also releases the replica when a better host starts (see ``ReplicaPlacement.rank``).
 
-    A node starts a required replica if no other node runs it, and releases the replica when a better host is up
-    (``ReplicaPlacement.rank``). Normally a machine has one replica. A home directory from an older release may have
-    several voting replicas. One node then runs them all, until the leader has removed all but one.
+    An older zmesh release may have left several voting replicas on one machine. One node then runs them all, until the
+    Raft leader has removed the extra replicas.
+
+    Use this class only on the event loop's thread.
     """
 
     def __init__(
@@ -132,14 +134,14 @@ class ReplicaHost:
         self._tasks = Tasks(incidents)
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
-        # ``_scan`` caches the contents of the home directory here. ``_home`` maps each node to its storage. ``_stored``
-        # lists the nodes that have replica files. ``_scanned_for`` is the cache key.
+        # These three fields cache the result of ``_scan``, which searches zmesh's home directory for replica files.
         self._home: Mapping[str, ReplicaStorage] = {}
         self._stored: list[str] = []
         self._scanned_for: object = None
         # This maps each replica that should run, but has no host, to the time when that was first noticed.
         self._free_since: dict[str, float] = {}
-        self._offers: dict[tuple[str, str], _Offer] = {}  # The keys are (replica, better-ranked node).
+        # This tracks attempts to hand a replica over to another node. The keys are (replica name, target node id).
+        self._offers: dict[tuple[str, str], _Offer] = {}
         # This node could not take these replicas at its last attempt, because another process held their file locks.
         self._locked_out: dict[str, ReplicaStorage] = {}
         self._releasing: dict[str, asyncio.Task[None]] = {}
@@ -165,7 +167,10 @@ class ReplicaHost:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of this node's replicas. Damaged replicas are included, so that the leader can readmit them."""
+        """The names of the replicas that this node announces to the mesh.
+
+        Damaged replicas are included, because the Raft leader must be able to reach them in order to reset them.
+        """
         return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
 
     # -- taking replicas -----------------------------------------------------------------------------------------------
@@ -209,16 +214,18 @@ class ReplicaHost:
         return self.hosted[name]
 
     def take_to_found(self, name: str) -> HostedReplica | None:
-        """Lock the replica ``name``, to create a new Raft group. Returns None if this node must not create the group.
+        """Lock and return the replica ``name``, so that the caller can create a new Raft group with it.
 
-        ``name`` is normally this node's name. If another node of this home directory exited before it could create the
-        group, ``name`` can be that node's name.
+        Returns None if this node must not create the group.
+
+        ``name`` is normally this node's name. It can also be the name of a local node that exited before it could
+        create the group.
         """
         if name in self.hosted:
             return self.hosted[name]
         if name == self._own:
-            # If the replica's file exists, the Raft group exists already. Leave the file unlocked, because another node
-            # may be about to take the replica over.
+            # An existing file means that the Raft group has already been created. In that case, do not take the lock,
+            # because another node may be about to run this replica.
             return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
         placement = self.placement
@@ -267,7 +274,7 @@ class ReplicaHost:
         self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
 
     def _report_locks(self, now: float) -> None:
-        """Report processes that keep a replica from starting by holding its lock, for example while suspended."""
+        """Report an incident if another process, such as a suspended one, has locked a replica but does not run it."""
         self._locked_out = {name: each for name, each in self._locked_out.items() if name in self._free_since}
         locked = {}
         for name, storage in self._locked_out.items():
@@ -290,7 +297,8 @@ class ReplicaHost:
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            # Include ``record.version``, to notice a node that created and released a replica between two scans.
+            # A node may create a replica and release it between two scans. ``placement.hosts`` then looks unchanged,
+            # but ``record.version`` has increased.
             (name, record.incarnation, record.version)
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
@@ -303,7 +311,7 @@ class ReplicaHost:
                 self._scanned_for = near, placement.hosts
 
     def is_stored(self, name: str) -> bool:
-        """Whether this home directory has the files of the replica ``name``, and this node is allowed to run it."""
+        """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
         own = self.placement.nodes.get(self._own)
         return own is not None and name in self._stored and self._may_host(own, name)
 
@@ -332,12 +340,12 @@ class ReplicaHost:
         if name in self.placement.nodes and not self.placement.supports_hosting(name):
             # Taking over is unsafe: the node ``name`` runs an older zmesh release, which ignores the replica's lock.
             return False
-        # An access policy grants rights by machine name. While one is enforced, a node may therefore run only replicas
-        # that have its own machine name.
+        # An access policy grants rights by machine name. So under a policy, the node and the replica must have the same
+        # machine name.
         return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
 
     def _other_hosts(self, name: str) -> list[NodeRecord]:
-        """The other nodes of this home directory that are up, and would run the replica ``name``."""
+        """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
         nodes = self.placement.nodes
         others = [nodes[node_id] for node_id in self._home if node_id in nodes and node_id != self._own]
         return [record for record in others if self._may_host(record, name)]
@@ -374,14 +382,14 @@ class ReplicaHost:
         if name == self._own:
             return False
         if hosted.lifecycle.is_vacant:
-            # The replica has no files. Release the lock, because the node ``name`` needs it to rejoin the Raft group.
+            # The replica has no files. Release the lock, so that the node that owns the replica can create new files.
             return True
         if self._is_of_another_group(hosted):
             self._foreign[name] = None
             return True
         is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
-        # If the policy no longer lets this machine store state, keep its replica running anyway. The Raft group may
-        # need that replica's vote and log to move the store to other machines.
+        # A new policy can forbid this machine to store state. The machine's replica must still keep running, because
+        # the Raft group may need its vote and its log to move the store to other machines.
         is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
         return is_surplus or not (is_forbidden or self._may_host(own, name))
 
@@ -397,10 +405,9 @@ class ReplicaHost:
             self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
 
     async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
-        """Release a replica for the better-ranked node ``host``, if that node answers a ping.
+        """Ping the node ``host``. If it answers, release the replica so that ``host`` can take over.
 
-        Each release interrupts the store and restarts its lease timers. The ping avoids that cost if ``host`` has a
-        blocked event loop, and could not take the replica anyway.
+        Releasing a replica briefly interrupts the store. That interruption would be pointless if ``host`` is hung.
         """
         if not await self._responds(host):
             offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
@@ -416,7 +423,10 @@ class ReplicaHost:
             self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
 
     def _retire_superseded(self, placement: ReplicaPlacement) -> None:
-        """After an operator has recovered the store, stop the old group's replicas before they can elect a leader."""
+        """Stop the replicas whose Raft group has been replaced.
+
+        When an operator recovers the store, a new Raft group is created. The old group must not elect a second leader.
+        """
         for record in placement.recovered:
             for hosted in list(self.hosted.values()):
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
@@ -453,7 +463,10 @@ class ReplicaHost:
             hosted.server.stop()
 
     def has_heir(self, name: str) -> bool:
-        """Whether a node that is at least as long-lived as this node could take over the replica ``name``."""
+        """Whether another node could take over the replica ``name``.
+
+        Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.
+        """
         own = self.placement.nodes.get(self._own)
         return own is not None and any(
             each.voter_preference <= own.voter_preference for each in self._other_hosts(name)
@@ -461,11 +474,11 @@ class ReplicaHost:
 
     @property
     def has_siblings(self) -> bool:
-        """Whether other nodes of this home directory are up."""
+        """Whether another live node uses the same zmesh home directory as this node."""
         return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home)
 
     async def leave(self) -> None:
-        """Stop all replicas, and immediately release each replica that another node can run."""
+        """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""
         self._is_leaving = True
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.refuse_work()
@@ -561,9 +574,10 @@ class ReplicaHost:
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
         """Whether to accept messages that the node ``node_id`` sends on behalf of the replica ``member``.
 
-        Normally, the policy must allow the node to store state. But a machine that has lost that right still needs to
-        hand its Raft log over. So messages are also accepted while ``member`` remains in the Raft group. If the local
-        replica does not know the group's members yet, ``member`` is assumed to be one.
+        Messages are always accepted if the policy allows the node to store state.
+
+        A node that has lost this permission must still pass its Raft log on to other machines. Its messages are
+        therefore accepted until this node learns that ``member`` has left the Raft group.
         """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):
@@ -586,13 +600,16 @@ class ReplicaHost:
     # -- other members' processes --------------------------------------------------------------------------------------
 
     def node_changed(self, node_id: str) -> None:
-        """Tell the local replicas that the session with a node has ended, so the node may have restarted."""
+        """Tell the local replicas that ``node_id`` may have restarted. Call this when a session with that node ends."""
         for member in self.placement.members_on(node_id) if self.hosted else ():
             for hosted in self.hosted.values():
                 hosted.lifecycle.peer_changed(member)
 
     def node_lost(self, node_id: str, *, only_if_matched: bool = False) -> None:
-        """Forget the replication progress of the replicas on a node, because the node's process may have ended."""
+        """Forget how much of the Raft log the replicas on ``node_id`` have, because that node may have restarted.
+
+        If ``only_if_matched`` is true, the progress is reset only for replicas that have acknowledged a log entry.
+        """
         for member in self.placement.members_on(node_id) if self.hosted else ():
             self._member_lost(member, only_if_matched=only_if_matched)
 

@@ -33,11 +33,11 @@ MAX_TEXT_CHARS: Final = 4096
 MAX_VALUE_BYTES: Final = 16 * 1024
 # If a serialized exception exceeds this size, its argument values, attribute values and causes are left out.
 MAX_ERROR_BYTES: Final = 256 * 1024
-# Causes, group members and other nested exceptions are recorded to this depth.
+# Nested exceptions, such as a ``__cause__`` or the members of an ``ExceptionGroup``, are recorded to this depth.
 MAX_DEPTH: Final = 4
 # If an exception has more arguments than this, its message is recorded in their place.
 MAX_ARGS: Final = 64
-# A Python traceback shows this many members of an exception group.
+# Python prints only this many members of an ``ExceptionGroup``, so the remaining members need no recorded traceback.
 MAX_PRINTED_MEMBERS: Final = 15
 # The attribute names of an unserializable value are recorded only if there are at most this many.
 MAX_NAMES: Final = 256
@@ -91,10 +91,10 @@ class Placeholder:
         self._on_use = on_use
 
     def __getattribute__(self, name: str) -> NoReturn:
-        """Call ``on_use`` when code reads an attribute. ``isinstance`` counts too, because it reads ``__class__``.
+        """Call ``on_use`` when code reads an attribute, including when ``isinstance`` reads ``__class__``.
 
         If the original value had no such attribute, raise ``AttributeError`` instead. Traceback formatters probe for
-        optional attributes, and that must not count as a use.
+        optional attributes, and printing a traceback must not trigger ``on_use``.
         """
         names = _part_of(self).names
         if name.startswith("__"):
@@ -139,7 +139,10 @@ def record_error(error: BaseException) -> bytes:
 
 
 def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
-    """Rebuild the exception of the step ``function``. ``on_missing`` is called if the job uses a ``Placeholder``.
+    """Rebuild an exception from the output of ``record_error``.
+
+    ``function`` is the step that raised the exception. Values that cannot be restored become ``Placeholder`` objects,
+    which call ``on_missing`` when the job uses them.
 
     Raises ``TypeError`` if the exception cannot be rebuilt with its original class.
     """
@@ -181,10 +184,10 @@ def _add_frames(recorded: RecordedError, error: BaseException) -> None:
 
 
 def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Yield the exception's attributes and notes, as (name, value).
+    """Yield the exception's attributes and notes, as (name, value) pairs.
 
-    If the exception's class is defined inside a function, a replay might fail to find the class. In that case the class
-    attributes are yielded too, with a dot before each name.
+    For a class that is defined inside a function, also yield the class attributes, because a replay might be unable to
+    find that class. Their names are prefixed with a dot.
     """
     for kind in type(error).__mro__:
         for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
@@ -198,7 +201,7 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
 
 def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
     if type(value) is Placeholder:
-        # The exception was itself rebuilt by a replay, so store the placeholder's original record again.
+        # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
         return _part_of(value)
     if isinstance(value, Exception) and depth:
         return RecordedPart(error=_recorded(value, depth - 1))
@@ -245,8 +248,7 @@ class _Rebuilder:
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing
-        # This is None until ``rebuild`` finishes. While it is None, using a ``Placeholder`` does not call
-        # ``on_missing``.
+        # This is the rebuilt exception, or None until ``rebuild`` finishes.
         self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:
@@ -272,10 +274,12 @@ class _Rebuilder:
         return error
 
     def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Create a stand-in for an exception class that cannot be found. It inherits from the bases that are found.
+        """Create a substitute for an exception class that cannot be found.
 
-        Raises ``TypeError`` if the job could have an ``except`` clause for the missing class, because that clause would
-        not catch the stand-in.
+        ``classes`` names the missing class and its bases. The substitute inherits from the bases that can be found.
+
+        An ``except`` clause for the original class would not catch the substitute. So this method raises ``TypeError``
+        if the job could contain such a clause.
         """
         bases: list[type[Exception]] = []
         for name in classes:
@@ -313,7 +317,7 @@ class _Rebuilder:
         return error
 
     def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
-        # Restoring the value fails if its class is not loaded.
+        # Fall back to a placeholder if the value cannot be restored, for example because its class is not loaded.
         with suppress(Mismatch, TypeError):
             if part.error is not None:
                 return self._exception(part.error)
