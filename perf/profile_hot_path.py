@@ -264,7 +264,8 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
             started = time.perf_counter_ns()
             router.recv(zmq.NOBLOCK)
             part = router.recv(zmq.NOBLOCK, copy=False)
-            # A real node reads User-Id here, but that property needs ZAP authentication. Peer-Address is a stand-in.
+            # A real node reads the frame's User-Id property to identify the sender. These sockets have no authenticator
+            # to set that property, so time the lookup of another property instead.
             part.get("Peer-Address")
             router.getsockopt(zmq.EVENTS)
             receiving_ns.append(time.perf_counter_ns() - started)

@@ -44,7 +44,10 @@ GOALS = (
 
 
 def contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
-    """Yield zmesh on each transport, and then Zenoh. ``identity`` is the path of Zenoh's certificate."""
+    """Yield the benchmarks to compare: one for each zmesh transport, and one for Zenoh.
+
+    ``identity`` is the path of Zenoh's certificate.
+    """
     from throughput import measure_one_way
 
     count = max(MIN_COUNT, int(min(MAX_COUNT, RUN_BYTES[kind] // size) * scale))

@@ -1,7 +1,7 @@
-"""The nodes of ``perf/state_soak.py``, and their clients, which record every call and its result.
+"""The nodes and clients that ``perf/state_soak.py`` runs. The clients log every call and its result.
 
-Each key is written during only one round of ``ROUND_S`` seconds. This splits the history into parts that are small
-enough to check, and lets the final read verify writes from early in the test.
+The clients switch to new keys every ``ROUND_S`` seconds. This keeps each key's history short enough to check. It also
+leaves the old keys untouched, so the end of the test can verify that early writes have survived.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from zmesh.state.api.strong_keys import StrongValue, Transaction
 
 # -- the call log, with one line for the start of a call and one for its end -------------------------------------------
 
-# Each process writes its own file, which survives when the process is killed. A call without an end has an unknown
-# outcome. Times come from CLOCK_MONOTONIC, which all processes of a machine share.
+# Each process appends to its own log file, so the log survives if the process is killed. If a call has no "ended" line,
+# its outcome is unknown. Times come from CLOCK_MONOTONIC, which all processes of a machine share.
 
 FILES: Final = "calls-*"
 
@@ -101,9 +101,9 @@ def _calls_of(path: Path) -> Iterator[RecordedCall]:
 
 # -- a counter that is protected by a lock and its fencing tokens ------------------------------------------------------
 
-# A shared counter tests the lock. The lock's holder reads the counter, and then writes that value plus one, so two
-# simultaneous holders would write the same value. The counter rejects any fencing token that is older than the newest
-# that it has seen.
+# A shared counter tests the distributed lock. A client takes the lock, reads the counter, and writes that value plus
+# one. If a value is written twice, mutual exclusion has failed. Once the counter has seen a fencing token, it rejects
+# all older tokens.
 
 # This is the pause between attempts to lock the counter's file. The attempts must not block, because a suspended
 # process may be holding the file lock.
@@ -166,7 +166,7 @@ CLIENTS: Final = 8
 ROUND_S: Final = 5
 # Each round uses this many keys for each of three tests: strong values, transactions and quorum operations.
 KEYS: Final = 4
-# A client pauses after a failure, to limit the number of calls with an unknown outcome.
+# A client waits this long after a failed call, so that an outage does not flood the log with unknown outcomes.
 PAUSE_S: Final = 0.5
 THINKING_S: Final = (0.0, 0.02)  # range of the pause between two calls
 HELD_S: Final = (0.0, 0.3)
@@ -295,14 +295,14 @@ class _Client:
             at = now()
             if lock.is_held:
                 self._records.seen(number, at)
-            # Write even if the lock was lost, as a suspended client would. Fencing must reject a stale write.
+            # Write even if the lock has been lost. This tests that the counter rejects stale fencing tokens.
             written = await self._guarded.write(lock.fencing_token, found + 1)
             self._records.ended(number, "refused" if written is None else "written")
 
     # -- the final reads -----------------------------------------------------------------------------------------------
 
     async def read_all(self, quorum_keys: Sequence[str]) -> None:
-        """Read all keys after the faults have ended."""
+        """Read and log the final value of every key. This runs after the test has stopped injecting faults."""
         number = self._records.began(self._name, "all")
         found = await self._state.strong_items(timeout_s=FINAL_TIMEOUT_S)
         self._records.ended(number, {key: value.decode() for key, value in found.items()})

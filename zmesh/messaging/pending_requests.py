@@ -64,7 +64,8 @@ REFUSED: Final = "Refused"
 # An error type with this prefix is the caller's fault, and does not count as a failure of the agent.
 EXPECTED: Final = "expected:"
 INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
-# A handler that forwards requests, such as the host of an actor, can pass these errors back to its caller.
+# Some handlers forward a request to another agent. If forwarding raises one of these errors, the handler can report it
+# by the name below. The original caller then gets the same exception type.
 RELAYED_ERRORS: Final = {
     f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
 }
@@ -76,8 +77,7 @@ ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
 # The event loop counts as stalled if a timer fires more than this many seconds late.
 STALL_S: Final = 0.5
-# While a request with progress, keepalives or a stream is open, a timer runs at this interval. The timer's lateness
-# shows whether the event loop has stalled.
+# This is the interval between checks for a stalled event loop. The checks run while a ``FollowedRequest`` is open.
 STALL_CHECK_S: Final = 0.1
 # A caller asks for this many keepalives per idle timeout, so that one late keepalive does not fail the request.
 KEEPALIVES_PER_TIMEOUT: Final = 4
@@ -110,7 +110,10 @@ class OpenRequests:
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Await ``waiting``, which ends when a request can be sent. Raises ``RequestTimeout`` or ``PeerLost``."""
+        """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
+
+        Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost first.
+        """
         try:
             return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
@@ -192,7 +195,10 @@ class OpenRequests:
                 request.future.set_exception(type(error)(*error.args))
 
     def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
-        """Fail the requests numbered less than ``below``. Call this when the peer has abandoned their session."""
+        """Fail the open requests whose record number is less than ``below``.
+
+        Call this when the peer has closed its session with this node, and so will never answer those requests.
+        """
         for number in [number for number in outbox.requests if number < below]:
             future = outbox.requests.pop(number).future
             if not future.done():
@@ -285,9 +291,10 @@ class OpenRequests:
     def receive_items(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object
     ) -> int:
-        """Pass a batch of progress reports or stream items to their requests. Raises ``ProtocolViolation``.
+        """Pass a batch of progress reports or stream items to their requests.
 
-        Always returns 0, which tells the caller that these records no longer use any of the link's credit.
+        Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
+        report is malformed, or if the peer sends more items than it was allowed to.
         """
         now = self.clock()
         followed = None

@@ -48,9 +48,11 @@ class Registry:
         connection_to: Callable[[str], str] = lambda fingerprint: "",
         why_not_dialled: Callable[[], str] = lambda: "",
     ) -> None:
-        """Internal. ``shared_id(agent_id, node_id)`` is called when another node uses the id of a local agent.
+        """Internal. Create an empty registry.
 
-        ``connection_to`` names the transport to a peer. ``why_not_dialled`` explains why peers cannot dial this node.
+        - ``shared_id(agent_id, node_id)`` is called when another node uses the id of a local agent.
+        - ``connection_to(fingerprint)`` returns the name of the transport that connects this node to a peer.
+        - ``why_not_dialled()`` returns the reason why peers cannot connect to this node, if there is one.
         """
         self.table = MeshMemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
         """Internal. The table that stores the registry's nodes and agents."""
@@ -89,7 +91,10 @@ class Registry:
         return sorted(matching, key=lambda agent: (agent.agent_id, agent.node_id))
 
     def agent(self, agent_id: int) -> AgentNode | None:
-        """Return the agent with this id, or None. If several nodes use the id, return the agent that gets messages."""
+        """Return the agent with this id, or None.
+
+        If several nodes have registered the same id, only one of those agents receives messages. That one is returned.
+        """
         node_id = self.home_of(agent_id)
         if node_id is None:
             return None
@@ -97,19 +102,20 @@ class Registry:
         return node.agent(node.agents[agent_id], self.table.last_heard_ms(node))
 
     def watch(self) -> AsyncIterator[RegistryEvent]:
-        """Yield a snapshot, and then every change of ``nodes()`` and ``agents()`` once, in order and without gaps.
+        """Yield events that describe the current nodes and agents, and then one event for each change, in order.
 
-        The snapshot is made when the iteration begins. It has a NODE_JOINED for each node, an AGENT_ADDED for each
-        agent, and NODE_SUSPECTED, NODE_DIED or NODE_LEFT where that applies. Use ``RegistryView`` to rebuild the lists
-        of nodes and agents from the events. A change of only ``last_heartbeat`` causes no event.
+        The first events are a snapshot, taken when the iteration begins: NODE_JOINED for each node, and AGENT_ADDED for
+        each agent. Depending on its status, a node also gets NODE_SUSPECTED, NODE_DIED or NODE_LEFT. Use
+        ``RegistryView`` to rebuild the lists of nodes and agents from the events.
 
-        A change of a node has one event, and not one for each of its agents. A node that dies keeps its agents, as
-        DISCONNECTED, for ``resume_window_s``, because it may only be suspended. Then AGENT_REMOVED follows. A node that
-        is back before then causes no new AGENT_ADDED.
+        When a node's status changes, its agents get no separate events. Updates of ``last_heartbeat`` cause no events.
 
-        Up to 65,536 events are buffered for a slow reader. A reader that falls further behind gets ``NetworkError``
-        after those events, and must call ``watch`` again. Other readers are not affected. The iteration ends when this
-        node leaves the mesh.
+        A node that seems dead may come back, so its agents stay listed as DISCONNECTED for ``resume_window_s``. If the
+        node returns in that time, AGENT_ADDED is not repeated. Otherwise, each agent gets AGENT_REMOVED.
+
+        No event is skipped. Up to 65,536 events are buffered for a slow reader. A reader that falls further behind gets
+        ``NetworkError`` after those events, and must call ``watch`` again. Other readers are not affected. The
+        iteration ends when this node leaves the mesh.
         """
         return self.table.watch()
 
@@ -132,7 +138,7 @@ class Registry:
         return self.agents(capability, NodeStatus.ACTIVE)[0]
 
     async def wait_for_nodes(self, number: int, timeout_s: float = 10.0) -> None:
-        """Wait until ``number`` nodes are active, including the local node. Raises ``RequestTimeout`` otherwise."""
+        """Wait until ``number`` nodes are active, including the local node. Raises ``RequestTimeout`` on timeout."""
         _check_number("the number of nodes", number)
 
         def are_active() -> bool:
@@ -251,13 +257,13 @@ class Registry:
         return self.table.index.is_offered(name)
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
-        """Internal. Return the queue groups that subscribe to a topic, as (topic or pattern, queue name)."""
+        """Internal. Return a (topic pattern, queue name) pair for each queue group subscribed to topic ``group``."""
         return self.table.index.queues_of(group)
 
     def members(self, queue: tuple[str, str]) -> list[tuple[int, str, int]]:
-        """Internal. Return a queue group's available members, as sorted (id, node, weight).
+        """Internal. Return a queue group's available agents, as sorted (agent id, node id, weight) tuples.
 
-        If no member is available, all members are returned.
+        If no agent is available, this falls back to all agents of the group.
         """
         return self.table.index.members(queue, self._why_idle)
 
@@ -271,7 +277,7 @@ class Registry:
     # -- removal -------------------------------------------------------------------------------------------------------
 
     def forget_agents(self, node_id: str) -> None:
-        """Internal. Remove the agents of a node that has not come back in time."""
+        """Internal. Remove the agents of a node that is no longer expected to reconnect."""
         self.table.forget_agents(node_id)
 
     def forget(self, node_id: str) -> None:

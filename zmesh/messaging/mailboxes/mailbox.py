@@ -1,6 +1,6 @@
-"""An agent's mailbox: the messages for its handler, or for tasks that iterate over the agent.
+"""An agent's mailbox, which passes incoming messages to the agent's handler or to an ``async for`` loop.
 
-``Mailbox.deliver`` starts a handler for each message at once. What a handler returns to a request is its answer.
+``Mailbox.deliver`` starts a handler for each message at once. For a request, the handler's return value is the reply.
 Messages that cannot be handled yet wait in the ``Backlog``. ``RunningHandlers`` tracks the suspended handlers of the
 whole node, so that they can be cancelled.
 """
@@ -54,28 +54,30 @@ logger = logging.getLogger("zmesh.handlers")
 CANCEL: Final = Kind.CANCEL
 CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
-# By default, a mailbox holds this many messages. Most mailboxes reach their limit in bytes first.
+# By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
 # After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
-# With a thousand suspended handlers, garbage collection would double the cost of each handler.
+# Otherwise, suspended handlers would pile up and slow down garbage collection. A thousand of them double the CPU time
+# per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-# After a policy change, the node waits this long for unknown senders to appear in the registry, so that it can check
-# their rights. A new agent appears within 1 s, or 3 s in a large mesh.
+# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, the
+# node waits this long for the sender to appear. That normally takes up to 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
-# An agent is reported as stuck if messages are queued and none of its handlers returns for this long.
+# An agent with queued messages is reported as stuck after this many seconds in which no handler has returned.
 STUCK_S: Final = 30.0
 
 
 class Mailbox:
-    """The messages of one agent on this node, and the execution of its handler.
+    """Receives the messages of one local agent, and runs the agent's handler for each message.
 
-    In the usual case nothing is queued: ``deliver`` calls the handler for each message of a batch in one coroutine. A
-    handler that suspends keeps that coroutine as its task, and a new coroutine continues the batch. At the concurrency
-    limit, or when credit is scarce, the remaining messages go to the ``Backlog``. An agent without a handler reads the
-    backlog through ``reader``. A handler that would only wait for a thread needs no task: see ``defer_requests``.
+    Usually nothing is queued: one coroutine loops over a batch of messages and calls the handler. If a handler
+    suspends, that coroutine becomes the handler's task. A new coroutine takes over the rest of the batch.
+
+    Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. An
+    agent without a handler takes its messages from the backlog through ``reader``.
     """
 
     def __init__(
@@ -110,12 +112,13 @@ class Mailbox:
         self.delivered = 0
         self._suspended = 0
         self._in_flight = limits.in_flight
-        # If true, a full mailbox drops messages instead of making senders wait. Published messages and messages from
-        # this node are then exempt from flow control.
+        # If true, a full mailbox drops messages instead of making senders wait. Publishers and local senders need no
+        # credit to send to such a mailbox.
         self.drops = limits.overflow is not Overflow.BLOCK
-        # The messages of suspended handlers normally count towards the node-wide ``_in_flight`` buffer. Messages that
-        # do not fit there keep their link's credit, and count towards ``_held_credit_bytes``. Messages that are exempt
-        # from flow control count towards ``_unmetered_bytes``.
+        # While a handler is suspended, the size of its message is normally counted in the node-wide ``_in_flight``.
+        # There are two exceptions:
+        # - ``_held_credit_bytes`` counts messages from peers that did not fit into ``_in_flight``.
+        # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -130,7 +133,7 @@ class Mailbox:
         self._reporter = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, handler=handler
         )
-        # ``self.backlog`` owns this queue. The mailbox only reads its length, which saves a call on the hot path.
+        # Only ``self.backlog`` modifies this queue. The mailbox keeps a reference to read the queue's length quickly.
         self._batches: PriorityQueue[Batch] = PriorityQueue()
         self.backlog: Backlog = Backlog(agent_id, limits, self._reporter, self._batches, handlers.waiting)
         self.reader = BacklogReader(
@@ -198,7 +201,10 @@ class Mailbox:
         return 0 if batch.credit_window is UNMETERED else in_flight
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
-        """Start a batch's handlers until ``max_starts`` are suspended. Returns how many messages still hold credit."""
+        """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
+
+        Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
+        """
         in_flight = 0
         messages = batch.messages
         count = batch.left
@@ -221,7 +227,7 @@ class Mailbox:
             max_starts -= 1
             if (self._is_saturated or (not max_starts and self._pause())) and not self.closed:
                 self._starting_batch = None
-                # Remove the ``in_time`` filter that may have been added above: the backlog checks for expiry itself.
+                # Restore the unfiltered iterator. The backlog does its own check for expired messages.
                 batch.messages = messages
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
@@ -242,10 +248,11 @@ class Mailbox:
     ) -> None:
         """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
 
-        If the coroutine suspends, the caller must call ``hold_interleaved``. The coroutine returns early if:
+        If a handler suspends, the caller must call ``hold_interleaved``. The coroutine also stops early in two cases:
 
         - A message cannot be handled at once. The caller must pass that message to ``deliver``.
-        - A handler has cancelled the task or set a context variable. The next agent must not inherit that state.
+        - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
+          same task, so the change would affect them too.
         """
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
@@ -287,17 +294,23 @@ class Mailbox:
                 return
             mailbox._starting_batch = None
             if task is None or task.cancelling() or copy_context() != context:
-                return  # The next agent must not inherit a cancellation or a context variable.
+                # The handler may have cancelled this task or set a context variable. Stop here, so that the change does
+                # not affect the next agent's handler.
+                return
 
     def hold_interleaved(self, work: InterleavedHandlers) -> int:
-        """Record that a handler has suspended in ``run_interleaved``. Returns 1 if its message keeps credit, else 0."""
+        """Track a handler that has suspended in ``run_interleaved``.
+
+        Returns the number of messages (0 or 1) that have not released their credit yet.
+        """
         self._starting_batch = None
         return self._hold(work.batch, work)
 
     def _pause(self) -> bool:
-        """Schedule the rest of a batch for the event loop's next tick. Returns whether the caller should stop.
+        """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
 
-        A mailbox that drops messages on overflow never pauses, because the postponed messages could overflow it.
+        Postponed messages wait in the backlog, and could overflow it. So a mailbox never pauses if an overflow would
+        drop messages.
         """
         if self.drops:
             return False
@@ -311,11 +324,11 @@ class Mailbox:
             self._starter.call_soon(self._start_backlog)
 
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
-        """Track a handler that has just suspended. Returns 1 if the message still holds credit, else 0.
+        """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.
 
-        All agents of this node share a link's credit, so one slow handler could block them all. To avoid that, the
-        message releases its credit and counts towards the ``_in_flight`` buffer instead. If the buffer is full, the
-        message keeps its credit. An agent that holds too much credit stops starting handlers.
+        All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
+        agent. So the credit is released early, provided that the message fits into the ``_in_flight`` buffer.
+        Otherwise, the credit is released when the handler ends.
         """
         handlers = self._handlers
         if work.message._stream_state is None:
@@ -331,7 +344,8 @@ class Mailbox:
         if room:
             work.is_buffered = True
             if room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
-                return 0  # In this usual case, the next handler may start.
+                # The mailbox is below its limits, so skip the slower ``_reaches_limit`` check.
+                return 0
         elif batch.is_of_link:
             self._held_credit_bytes += batch.credit_bytes
             self._in_flight.hold(batch.credit_window, batch.credit_bytes)
@@ -367,7 +381,7 @@ class Mailbox:
             self.backlog.notify_ready()
 
     def _reaches_limit(self, batch: Batch) -> bool:
-        """Whether a handler must return before another may start, assuming messages of this batch's size."""
+        """Whether the next message of ``batch`` must wait, because of a concurrency, memory or credit limit."""
         if self._suspended >= self._concurrency or self._unmetered_bytes >= self._max_unmetered_bytes:
             return True
         if not self._suspended or not batch.is_of_link:
@@ -375,7 +389,7 @@ class Mailbox:
         return self._in_flight.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
 
     def _report_handled(self, batch: Batch, before: int) -> None:
-        """Tell the senders that await ``handled()`` which messages of a batch have just been handled.
+        """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``.
 
         ``before`` is the value that ``batch.left`` had before the handlers were started.
         """
@@ -387,7 +401,7 @@ class Mailbox:
     async def _trace(
         self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
     ) -> None:
-        """Call ``begin`` so that each message is handled in its tracing context."""
+        """Handle each message of a batch inside the message's tracing context. ``begin`` is ``_run`` or ``_answer``."""
         scope = self._tracing.without_spans(batch.trace) if batch.trace else None
         if scope is not None:
             if batch.trace is OWN_TRACES:
@@ -441,7 +455,8 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            # Disable the fast path below, so that ``admit`` can refuse a stream that cannot be resumed.
+            # Force the call to ``admit`` below. A requester may ask to resume a stream from an offset, and ``admit``
+            # checks that the handler supports offsets.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         try:
@@ -468,8 +483,8 @@ class Mailbox:
                     self._finished(batch, work)
                     return
         finally:
-            # If no handler has suspended, this context will be reused for other handlers, so reset the deadline. A
-            # suspended handler has its own task, whose context ends with it.
+            # Reset ``DEADLINE``, so that later handlers do not inherit it. A handler that has suspended needs no reset,
+            # because no other handler will run in its task.
             if token is not None and work.task is None:
                 DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
@@ -479,10 +494,10 @@ class Mailbox:
     async def _complete(
         self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
-        """Turn the awaitable or generator that a handler has returned into a reply.
+        """Produce the reply from a handler's ``result``, which may be an awaitable or a generator.
 
-        If the requester asked for a stream, a generator's items are sent one by one. Otherwise, they are joined and
-        returned.
+        If the requester asked for a stream, a generator's items are sent one by one. Otherwise, the items are joined
+        and returned.
         """
         token = DEADLINE.set(batch.deadline)
         try:
@@ -520,7 +535,10 @@ class Mailbox:
             self.backlog.stop_counting(batch, before)
 
     def sweep(self, now: float) -> float:
-        """Drop expired and cancelled messages. Returns how long messages have waited without a handler returning."""
+        """Drop expired and cancelled messages, and return how many seconds the mailbox has been stalled.
+
+        A mailbox is stalled while messages are queued and none of its running handlers returns.
+        """
         self.backlog.drop_unwanted(now)
         if self._stalled_since is None or not (self._suspended and self.backlog):
             self._stalled_since = now
@@ -571,7 +589,7 @@ class Mailbox:
         self._deferring_handler = handler
 
     def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
-        """Pass a batch of requests to the handler from ``defer_requests``. Returns how many still hold credit."""
+        """Call ``handler`` for each request of a batch. Returns how many requests have yet to release their credit."""
         in_flight = 0
         count = batch.left
         context = self._starter.new_context()
@@ -640,7 +658,7 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark the requests with these record numbers as cancelled, both in the backlog and in ``reader``."""
+        """Mark a peer's waiting requests as cancelled. ``numbers`` holds their record numbers."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -650,7 +668,7 @@ class Mailbox:
             self.failures.given_up(message._deadline)
 
     def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """Return the stream state of an unanswered request, or None if neither the backlog nor ``reader`` has it."""
+        """Return the ``StreamState`` of request ``number``, or None if the request is not waiting in this mailbox."""
         for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
             if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 return batch.stream_state_of(number)
@@ -666,27 +684,27 @@ class Mailbox:
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def make_multiplexed(self) -> None:
-        """Remove the concurrency limit, for a mailbox that serves many logical agents, such as keyed agents.
+        """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
 
-        Suspended handlers are then limited only by the total size of their messages. Messages from this node also
-        return their credit when their handler suspends, so that one slow key does not block local senders.
+        Only the total size of the messages being handled stays limited. A local sender gets its credit back as soon as
+        the handler suspends. Otherwise, one slow agent could block messages to all the others.
         """
         self._concurrency = sys.maxsize
         self._is_multiplexed = True
 
     def stop_starting(self) -> None:
-        """Start no more handlers, because the node leaves. New messages wait."""
+        """Stop starting handlers, because the node is shutting down. New messages wait in the backlog."""
         self._concurrency = 0
         self._is_saturated = True
 
     def close(self) -> None:
-        """Drop the queued messages and report them as lost. Any ``async for`` loops over the agent end."""
+        """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
         self.closed = True
         if self._handlers.last_started is self:
             self._handlers.last_started = None
         self.reader.fail_unfinished_durable()
         if self._starting_batch is not None:
-            # One of the agent's own handlers has closed the agent. ``_start`` returns this batch's credit.
+            # A handler has closed its own agent in the middle of a batch. Report the rest of that batch as lost.
             self._reporter.closed(self._starting_batch)
         for batch in self.backlog.close():
             self.backlog.return_credit(batch, self._reporter.closed(batch))
@@ -694,10 +712,9 @@ class Mailbox:
 
 
 class RunningHandlers:
-    """The suspended handlers of a node, which can be looked up and cancelled.
+    """Tracks the suspended handlers of a node, so that they can be looked up and cancelled.
 
-    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels a request
-    or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
+    A handler that returns without suspending is never listed here, and costs nothing.
     """
 
     def __init__(
@@ -709,9 +726,8 @@ class RunningHandlers:
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()
         self.last_started: Mailbox | None = None
-        # A newly suspended handler is only added to ``unindexed``. It moves to ``_running`` and ``_by_message`` when a
-        # lookup is needed, which is rare. Dictionaries are used instead of sets, because their fixed iteration order
-        # keeps simulations reproducible.
+        # Lookups are rare, so handlers are indexed lazily. A suspended handler stays in ``unindexed`` until a lookup
+        # moves it to ``_running``. Both dictionaries serve as ordered sets, which keeps simulations reproducible.
         self.unindexed: dict[RunningHandler, None] = {}
         self._running: dict[RunningHandler, None] = {}
         # This maps a message's (origin, number) to its handler. If several agents are handling the same published
@@ -732,7 +748,6 @@ class RunningHandlers:
             self.watch(work)
 
     def wake_at(self, deadline: float) -> None:
-        """Set a new ``earliest_deadline``."""
         self.earliest_deadline = deadline
         self.timers.wake()
 
@@ -791,14 +806,16 @@ class RunningHandlers:
             reply.cancel()
         await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
         if deferred:
-            await asyncio.sleep(0)  # Cancelled replies end in the next tick of the loop.
+            # Let the event loop run the callbacks of the replies that were just cancelled.
+            await asyncio.sleep(0)
 
     # -- records about requests ----------------------------------------------------------------------------------------
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """Apply a peer's CANCEL, CREDIT or WATCH records to that peer's open requests.
 
-        Returns 0, because these records never hold link credit. Raises ``ProtocolViolation``.
+        Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
+        record is invalid.
         """
         numbers = record_group.correlations or []
         kind = record_group.kind
@@ -842,10 +859,10 @@ class RunningHandlers:
         return work is not None
 
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
-        """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
+        """Cancel the handlers of all requests from a lost peer. ``outbox`` identifies the peer.
 
-        If that node returns, its requests fail with ``reason``. An empty reason means that the session has ended
-        permanently, so no answers are sent.
+        If the peer reconnects, it receives ``reason`` as the error of each request. Pass an empty reason if the session
+        has ended permanently. No errors are sent in that case.
         """
         self._index_all()
         for work in [work for work in self._by_message.values() if work.reply_to is outbox]:
@@ -855,7 +872,7 @@ class RunningHandlers:
             mailbox.abandon(outbox, reason)
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
-        """Cancel the streams that the policy no longer allows. Handlers of ordinary requests keep running."""
+        """Cancel the streaming handlers whose request fails ``is_allowed``. ``explain`` supplies the error message."""
         self._index_all()
         for work in list(self._by_message.values()):
             message = work.message
@@ -865,13 +882,13 @@ class RunningHandlers:
             self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
 
     def stop(self, origin: Origin | None, number: int, reason: str) -> None:
-        """Cancel the suspended handler of a message, if there is one. The requester gets ``reason``."""
+        """Cancel a message's suspended handler, if any. The requester gets ``reason`` as the error message."""
         self._give_up(self.find(origin, number), reason)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def watch(self, work: RunningHandler | None) -> None:
-        """Send the requester keepalives from now on."""
+        """Start sending keepalives for a running handler, if its requester has asked for them."""
         stream_state = work.message._stream_state if work is not None else None
         if work is None or stream_state is None or stream_state.interval_s == inf:
             return
@@ -916,9 +933,9 @@ class RunningHandlers:
 class InterleavedHandlers(RunningHandler, kw_only=True):
     """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message."""
 
-    # This empty batch only carries the origin and the credit window, which are the same for all messages.
+    # This batch contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
     batch: Batch
-    # This mailbox is handling ``message``. None means that the caller must still deliver the message.
+    # This is the mailbox that accepted ``message``. If it is None, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
 
 
@@ -935,8 +952,9 @@ class Mailboxes(dict[int, Mailbox]):
         self.buffered_bytes = BufferedBytes(runtime.window_bytes)
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
-        # A new policy cannot be applied to senders that the registry does not list yet. ``_undecided`` holds their
-        # (node id, agent id) pairs for another check at ``_recheck_at``. None means that every sender needs a check.
+        # After a policy change, every sender's permissions are checked again. ``_undecided`` holds the (node id, agent
+        # id) of each sender that still needs this check, or None for all senders. The next check runs at
+        # ``_recheck_at``.
         self._recheck_at = self._recheck_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None
         self._sweep_at = 0.0
@@ -1013,8 +1031,8 @@ class Mailboxes(dict[int, Mailbox]):
     def _apply_policy(self, now: float) -> float:
         """Apply the access policy to queued messages and open streams. Returns the time of the next check.
 
-        If the registry does not list a sender, the check is retried for up to ``UNKNOWN_S``. Then the sender's streams
-        are ended. Its queued messages are kept, because the sender may be an authorized agent that has since closed.
+        A sender cannot be checked until the registry lists it. If the sender is still missing after ``UNKNOWN_S``, its
+        streams are cancelled. Its queued messages are kept, because an authorized agent may send and then close.
         """
         if now < self._recheck_at:
             return self._recheck_at

@@ -21,7 +21,7 @@ from msgspec import Struct
 from zmesh.state.protocol.crdt import SHARDS
 
 REPLICAS: Final = 3
-# This many nodes form a quorum of a shard's ``REPLICAS`` replicas.
+# This is the size of a quorum: a majority of ``REPLICAS``.
 MIN_NODES: Final = 2
 
 # This maps each node's name to the id of the machine that it runs on.
@@ -36,7 +36,7 @@ class PlacementCandidate(NamedTuple):
 
 
 class Epoch(NamedTuple):
-    """A numbered list of the nodes that store shards. While shards are moving, ``before`` holds the previous list."""
+    """One version of the list of nodes that store shards. While shards are moving, ``before`` is the old list."""
 
     number: int
     nodes: tuple[PlacementCandidate, ...]
@@ -44,7 +44,7 @@ class Epoch(NamedTuple):
 
 
 class EpochPlannerSettings(Struct, frozen=True):
-    """How long to wait before shards move, so that a short absence moves nothing."""
+    """Settings that control when shards move to other nodes."""
 
     # A node must be up for this long before it gets shards.
     settle_s: float = 2.0
@@ -89,7 +89,8 @@ class EpochPlanner:
         self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         if nodes and nodes != epoch.nodes:
-            # If shards are still moving, ``epoch.nodes`` may lack data. The new nodes then copy from ``epoch.before``.
+            # The new nodes need a complete source to copy the shards from. If the previous move is unfinished, that
+            # source is ``epoch.before``, because ``epoch.nodes`` have not received all the data yet.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
         if epoch.before and all(ready.get(candidate.node, 0) >= epoch.number for candidate in epoch.nodes):
             return Epoch(epoch.number + 1, epoch.nodes)
@@ -127,8 +128,8 @@ class EpochPlanner:
             for node, candidate in candidates.items()
             if node not in named and node not in leaving and now - self._up_since[node] >= self._settings.settle_s
         ]
-        # With only two replicas, a quorum needs both. So do not wait for a replica that is down: prefer a running node
-        # on the same machine.
+        # With only two replicas, there is no quorum while either is down. In that case, do not wait for ``gone_s``.
+        # Replace the missing node at once if another node runs on the same machine.
         avoided = self._gone_since if len(named) == MIN_NODES else ()
         return one_per_machine(remaining + settled, self._machine_ids, named, avoided)
 
@@ -144,7 +145,7 @@ def one_per_machine(
     On each machine, these preferences apply in order:
 
     1. Prefer a node that is not in ``avoided``.
-    2. Prefer ``desk`` to ``desk/2``, because the first process to start after a reboot is named ``desk``.
+    2. Prefer a name without a suffix, such as ``desk`` over ``desk/2``. That name is the first to return on reboot.
     3. Prefer a node in ``present``. These nodes already store shards, so no data has to move.
 
     If the mesh has only one machine, several of its nodes can be chosen. ``machine_ids`` may omit nodes that are down.
@@ -155,8 +156,8 @@ def one_per_machine(
     chosen = _first_of_each_machine(ranked, machine_ids)
     located = [each for each in ranked if each.node in machine_ids]
     if len(_first_of_each_machine(located, machine_ids)) < MIN_NODES:
-        # All nodes run on one machine, so group them by name prefix only: ``desk/2`` belongs with ``desk``. Nodes with
-        # the same prefix tend to exit together, so choose one node per prefix.
+        # The mesh has only one machine. Choose one node per base name instead, because nodes such as ``desk`` and
+        # ``desk/2`` tend to exit together.
         chosen = _first_of_each_machine(ranked, {})
         if len(chosen) < REPLICAS:
             chosen = ranked
@@ -164,7 +165,10 @@ def one_per_machine(
 
 
 def _first_of_each_machine(nodes: Sequence[PlacementCandidate], machine_ids: MachineIds) -> list[PlacementCandidate]:
-    """Keep the first node of each machine. Nodes share a machine if their machine names or machine ids are equal."""
+    """Return the first node of each machine.
+
+    Two nodes share a machine if they have the same machine id, or the same base name (``desk`` and ``desk/2``).
+    """
     firsts = []
     names: set[str] = set()
     ids: set[str] = set()
@@ -223,8 +227,8 @@ class Placement:
     def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
         """Choose a shard's replicas again, and return whether they have changed.
 
-        ``gone`` has the removed nodes, and ``come`` has the added nodes. If the shard still has all its replicas, only
-        an added node can outrank them, so the other nodes are skipped.
+        ``gone`` has the removed nodes, and ``come`` has the added nodes. If the shard still has all its replicas, they
+        are compared only with the added nodes. Every other node has already lost that comparison.
         """
         before = self._replicas[shard]
         is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
@@ -233,7 +237,7 @@ class Placement:
         return self._replicas[shard] != before
 
     def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
-        """Choose a shard's replicas. Each round takes the highest-scoring remaining node of every zone."""
+        """Return the highest-scoring candidates for a shard. Every zone gets one replica before any zone gets two."""
         chosen: dict[str, None] = {}
         while len(chosen) < self._replica_count:
             best: dict[str, tuple[bytes, str]] = {}
@@ -257,7 +261,7 @@ def _scores_of(node: str) -> tuple[bytes, ...]:
 
 
 def replicas_in(candidates: Iterable[PlacementCandidate]) -> list[tuple[str, ...]]:
-    """The replicas of each shard if the shards are placed on these nodes."""
+    """Return, for each shard, the nodes among ``candidates`` that would store it."""
     return Placement(candidates).all_replicas()
 
 
@@ -282,9 +286,11 @@ def lose_majority(groups: Iterable[tuple[str, ...]], up: Container[str], leaving
 class QuorumTally:
     """Counts the replicas that have answered a read or write, until they form a majority.
 
-    Any two majorities overlap, so every read reaches a replica that has the last write. ``groups`` has the shard's
-    present replicas and, while the shard moves, its previous replicas. Each group needs a majority. Gifford, "Weighted
-    voting for replicated data", 1979.
+    Any two majorities overlap, so every read reaches a replica that has the last write. See Gifford, "Weighted voting
+    for replicated data", 1979.
+
+    ``groups`` normally holds one group: the shard's replicas. While the shard is moving, its previous replicas form a
+    second group. Each group needs its own majority.
     """
 
     def __init__(self, groups: Sequence[tuple[str, ...]]) -> None:
@@ -323,8 +329,8 @@ class MoveProgress:
     A copy counts only if its source already knows the new epoch. Otherwise, the source could accept more writes in the
     old epoch, and the copy would miss them.
 
-    If a shard's replica count shrinks, the remaining replicas must copy too. Each of them needs every write, because
-    the next move may copy from a single replica.
+    If a shard shrinks, say from three replicas to two, the remaining replicas must copy too. Both need every write,
+    because the next move will copy from only one of the two.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
@@ -336,8 +342,8 @@ class MoveProgress:
             if own not in now or not before:
                 continue
             needed = len(before) - majority(before) + 1
-            # An existing replica has to fetch data only if the shard's replica count has shrunk. It then needs one copy
-            # fewer, because its own data counts as a copy.
+            # If this node already stores the shard, it fetches data only when the number of replicas shrinks. The node
+            # itself then counts as one of the ``needed`` sources.
             if own in before:
                 needed = needed - 1 if len(now) < len(before) else 0
             if needed:

@@ -109,7 +109,8 @@ class Recorder:
         self.id = "" if step is None else step.scope_id
         self.history = ScopeHistory(attempt.journal.entries_of(self.id))
         self.clock = clock
-        # This is the number of the last turn (a batch of outcomes) that the job's code has received.
+        # The job's code receives the outcomes of its operations in numbered batches, called turns. This is the number
+        # of the latest turn that the code has received.
         self.turn = 0
         self.has_entries = self.history.end != START
         # This becomes true when the job's or step's code has ended.
@@ -202,7 +203,7 @@ class Recorder:
         return True
 
     def announce(self) -> bool:
-        """Record this step's start in its parent's history, if necessary. Returns whether an entry was added."""
+        """Record this step's start, at most once, in the enclosing job or step. Returns whether an entry was added."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
             return False
         self._parent.note_open(self._step, b"")
@@ -222,9 +223,9 @@ class Recorder:
         self._journal.add_barrier(self.put(replace(entry, ended=position)))
 
     def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
-        """Record an event that affects the whole job or step, such as a cancellation.
+        """Add a history entry for an event that affects the whole job or step, such as a cancellation.
 
-        The new entry becomes the current position in the history.
+        ``position()`` advances to the new entry.
         """
         self.note_wakeups()
         mark = self._mark(outcome, began)
@@ -233,26 +234,27 @@ class Recorder:
         self._journal.add_barrier(self.put(mark))
 
     def note_failure(self, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
-        """Remember where the job's code received an error or abandoned an operation, for use by ``rewind``."""
+        """Remember the history position at which an operation failed or was cancelled, for use by ``rewind``."""
         self._failures.append((position, outcome))
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 
     def rewind(self, error: BaseException) -> bool:
-        """Record that the job or step has raised ``error``, and choose the failure at which a retry resumes.
+        """Record that the job or step has raised ``error``, and choose where in the history a retry resumes.
 
-        The retry resumes at the earliest failure that may have caused ``error``. There are two kinds of candidates:
+        The retry resumes at the earliest failed operation that may have caused ``error``. The candidates are:
 
-        - failures in the exception chain of ``error``
-        - failures since the last successful operation
+        - operations whose exception is in the exception chain of ``error``
+        - operations that have failed since the last successful operation
 
         Earlier failures are replayed from the history, so that the retry takes the same branches.
 
-        Returns False if the retry would repeat a successful step. That happens if the step's result cannot be stored.
+        Returns whether a retry is safe. A retry is unsafe if it would repeat a step that succeeded, but whose result
+        could not be stored.
         """
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
-        # Discard the unsaved log of expired timers and finished threads, because a retry would not replay it.
+        # Discard the timer and thread events that have not been saved yet. A retry would not replay them.
         self.clock.log = None
         if self.has_entries:
             self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))

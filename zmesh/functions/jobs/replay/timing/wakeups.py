@@ -10,7 +10,7 @@ import msgspec
 # An entry of a job's history stores at most this many ``WakeupGroup`` objects in full. Older wakeups are only counted.
 # Without this limit, a job that polls with ``asyncio.sleep`` could fill its history.
 MAX_ORDERED_GROUPS: Final = 32
-# One ``WakeupGroup`` lists at most this many sources, which bounds the size of a history entry.
+# A ``WakeupGroup`` lists at most this many ``WakeupSource`` objects. This bounds the size of a history entry.
 MAX_SOURCES: Final = 256
 
 
@@ -46,9 +46,9 @@ decode_wakeups: Final = msgspec.msgpack.Decoder(list[WakeupGroup]).decode
 
 
 class WakeupLog:
-    """Collects the timers that expired and the threads that finished since the last entry in a job's history.
+    """Collects a job's wakeups (expired timers and finished threads) until they are written to the job's history.
 
-    The log stores the latest ``MAX_ORDERED_GROUPS`` batches in full. Older wakeups are only counted, to save space.
+    The log keeps the latest ``MAX_ORDERED_GROUPS`` groups of wakeups. Older wakeups are only counted, to save space.
     """
 
     def __init__(self) -> None:
