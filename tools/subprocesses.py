@@ -88,7 +88,7 @@ def limit_wait_for_pools() -> None:
 def end_marked(mark: int, owner: int) -> None:
     """Terminate all processes that have inherited ``mark`` from the process ``owner``. See ``mark_descendants``.
 
-    The owner itself is spared, because this function also runs when the owner merely restarts itself with ``exec``.
+    ``owner`` itself is not terminated. It has usually exited already, but it may have restarted itself with ``exec``.
     """
     spared = (owner, os.getpid())
     signal_marked(mark, signal.SIGTERM, spared)

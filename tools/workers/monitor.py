@@ -28,12 +28,13 @@ from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unhealthy
 from zmesh.tools.workers.heartbeat import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.process import WorkerProcess
 
-# A worker is killed unless its event loop runs again within this time after the interrupt signal.
+# A hung worker gets a signal that interrupts the blocking code. If the worker's event loop does not resume within this
+# time, the worker is killed.
 INTERRUPT_TIMEOUT_S: Final = 2.0
 # Before a worker is killed, its jobs are released in the store. That may delay the kill by at most this time.
 EVICTION_TIMEOUT_S: Final = 5.0
-# During shutdown, a worker counts as hung if it is unresponsive this long after the end of its grace period. That
-# leaves time to release its jobs before the shutdown watchdog ends the process.
+# A stopping worker counts as hung if it is still unresponsive this long after its grace period. This is shorter than
+# the timeout of the shutdown watchdog, so that the worker's jobs can be released before the process is killed.
 LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
 # A thread that wakes this many times within ``INTERRUPT_TIMEOUT_S`` is assumed to be waiting for the GIL. Such a thread
@@ -47,14 +48,15 @@ WAITING_FILES: Final = ("/threading.py", "/selectors.py", "/socket.py", "/ssl.py
 
 
 class HangMonitor:
-    """Checks one worker's heartbeat periodically, from the supervisor process.
+    """Runs in the supervisor process, and checks one worker's heartbeat periodically.
 
-    At the hang timeout, a signal makes the worker dump its stacks and interrupt the blocking code. If the loop then
-    runs again, the worker is replaced gracefully. Otherwise its jobs are released to other workers, and it is killed.
+    If the heartbeat stops for ``hang_timeout_s``, the monitor signals the worker to dump its stacks and interrupt the
+    blocking code. If the worker's event loop then resumes, the worker is replaced gracefully. Otherwise, the monitor
+    releases the worker's jobs and kills the worker.
     """
 
     def __init__(self, network: AgentNetwork, worker: WorkerProcess, on_spared: Callable[[], None]) -> None:
-        """``on_spared`` is called when a blocked worker reaches the hang timeout but has been granted extra time."""
+        """``on_spared`` is called if the hang timeout has passed, but the blocking call or job still has time left."""
         self._on_spared = on_spared
         self._node = node_of(network)
         self._timers = self._node.plane.runtime.timers
@@ -63,7 +65,7 @@ class HangMonitor:
         self._is_hung = asyncio.Event()
 
     async def run(self, report: Callable[[WorkerProcess, Unhealthy], None]) -> None:
-        """Watch until cancelled, or until the worker has been killed."""
+        """Monitor the worker, and call ``report`` for each hang. Returns only after killing the worker."""
         self._timers.add(self._check, self._timers.idle_interval_s / 2)
         try:
             while True:
@@ -117,9 +119,9 @@ class HangMonitor:
         return Hang(worker.name, now_ms(), reason, "\n".join(map(format_stack, stacks)), suspects, len(stacks) == 1)
 
     async def _signal(self, threads: Collection[int], duration_s: float) -> bytes:
-        """Make each thread in turn dump all stacks, and return the dumps.
+        """Signal each of ``threads`` in turn, and return the stack dumps that the worker writes in response.
 
-        In each dump, the thread that received the signal is labelled "Current thread".
+        Each dump shows all threads, and labels the thread that received the signal "Current thread".
         """
         file = self._worker.heartbeat_file or -1
         start = os.lseek(file, 0, os.SEEK_END)
@@ -132,7 +134,7 @@ class HangMonitor:
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client
-        # Freeze the worker first, so that its threads cannot continue jobs that other workers then claim.
+        # Freeze the worker before releasing its jobs. Otherwise, a job could run on two workers at once.
         self._worker.send_signal(signal.SIGSTOP)
         if strong.exists:
             with contextlib.suppress(NetworkError, TimeoutError):
@@ -141,7 +143,10 @@ class HangMonitor:
 
 
 async def _computing_thread(pid: int) -> int | None:
-    """The id of the only thread that uses CPU time, if there is one. That thread holds the GIL."""
+    """Return the id of the process's only busy thread, which presumably holds the GIL.
+
+    Returns None if no thread is busy, or if several are.
+    """
     before = thread_cpu_ticks(pid)
     await asyncio.sleep(CPU_SAMPLE_S)
     busy = [each for each, ticks in thread_cpu_ticks(pid).items() if ticks - before.get(each, 0) >= COMPUTING_TICKS]
@@ -149,7 +154,10 @@ async def _computing_thread(pid: int) -> int | None:
 
 
 def _lock_waits(pid: int) -> dict[int, int]:
-    """Count the voluntary context switches of each thread that is running or waiting for a lock, by thread id."""
+    """Return a dict from thread id to the number of times that the thread has blocked (voluntary context switches).
+
+    Threads that are now waiting for something other than a lock, such as I/O, are left out.
+    """
     waits = {}
     with contextlib.suppress(OSError, IndexError):
         for thread in (PROC / f"{pid}/task").iterdir():

@@ -105,8 +105,8 @@ LIVENESS_EVENTS: Final = (
 class Coordination(Locks):
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
 
-    All of them are leases in the Raft store, so they need a majority of its voters. This object also tracks the work
-    that is registered on this node, and hands that work over to other nodes when the node is drained or leaves.
+    These features use leases in the Raft store, so they need a majority of the Raft voters. When this node is drained
+    or leaves, the coordinator hands the node's work over to other nodes.
     """
 
     def __init__(
@@ -146,7 +146,10 @@ class Coordination(Locks):
         return Election(self._store, f"~leader/{checked_lock_name(group)}/")
 
     async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
-        """Return the current holders of all locks, elections and singletons. Raises ``MinorityPartition``."""
+        """Return the current holders of all locks, elections and singletons.
+
+        Raises ``MinorityPartition`` if this node cannot reach a majority of the Raft voters.
+        """
         check_timeout(timeout_s, is_optional=False)
         found = []
         for prefix in LOCKS:
@@ -205,8 +208,8 @@ class Coordination(Locks):
     ) -> Singleton:
         """Run a function periodically on one of the nodes that call this, and return a handle with ``stop()``.
 
-        If a node fails during a run, the next node repeats the run, for up to three attempts. Runs never overlap,
-        unless a run blocks its node beyond both ``ttl_s`` and the interval. Missed runs are skipped and reported.
+        If a node fails during a run, the next node repeats the run, for up to three attempts. Missed runs are skipped
+        and reported. Two runs can overlap only if the first blocks its event loop for over ``max(ttl_s, interval)``.
 
         Args:
             interval: Seconds, or a string such as "10m". The first run is one interval after the first registration.
@@ -358,7 +361,7 @@ class Coordination(Locks):
     def renumbered(self) -> None:
         """Internal. Re-register the keyed agents after this node's incarnation number has changed.
 
-        Other nodes treat the old incarnation as a process that has exited.
+        Otherwise, other nodes would see the old number, and conclude that the agents' process has exited.
         """
         for keyed in self._keyed.values():
             keyed.rename(self._processes.own())
@@ -406,7 +409,7 @@ class Coordination(Locks):
         self._has_left = True
         for keyed in self._keyed.values():
             keyed.leave_within(timeout_s)
-        # This task is separate from the node's tasks, so that the shutdown does not wait for work that hangs.
+        # The node waits for its own tasks at shutdown. Use a separate ``Tasks`` group, because draining may hang.
         draining = Tasks(self._incidents).spawn(self.rest())
         try:
             leaving = (each.leave(timeout_s) for each in self._drainables)

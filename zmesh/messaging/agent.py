@@ -171,7 +171,9 @@ class Agent:
         sealed: bool = False,
         encoding: Encoding = _BYTES,
     ) -> Receipt:
-        """Queue a message for one agent. This waits only under backpressure, and up to 0.25 s for a new connection.
+        """Queue a message for one agent.
+
+        The call normally returns immediately. It waits under backpressure, and up to 0.25 s for a new connection.
 
         Args:
             to: The id of an agent, or a ``Capability`` that chooses one.
@@ -333,7 +335,8 @@ class Agent:
 
         The handler is an async generator, and is cancelled when the reader stops. If the handler fails, the reader gets
         the earlier items before the error. A timeout raises ``RequestTimeout``. Losing the handler's node raises
-        ``PeerLost``. With ``resume`` or ``idempotent``, failover begins as soon as that node is slow to acknowledge.
+        ``PeerLost``. With ``resume`` or ``idempotent``, the stream fails over instead. Failover starts as soon as the
+        node's acknowledgements are overdue.
 
         Args:
             to: The id of an agent, or a ``Capability`` that chooses one.
@@ -360,12 +363,12 @@ class Agent:
         return Stream(self._requester, to, data, settings, timeout_s, on_progress, resume=resume, ahead=ahead)
 
     async def reply(self, message: AgentMessage, payload: Answer = b"", *, encoding: Encoding = _BYTES) -> None:
-        """Answer a request that was read by iterating over this agent, or confirm that a durable message is handled.
+        """Answer a request from ``async for message in agent``, or confirm that a durable message was handled.
 
         Args:
             message: The received message. Reading the next message also confirms a durable message.
-            payload: The answer. For an async generator, this call returns when its items have been sent. They are
-                joined into one answer unless ``message.is_stream`` is true.
+            payload: The answer. If it is an async generator, this call returns when all items have been sent. The items
+                are joined into one answer unless ``message.is_stream`` is true.
             encoding: How the answer is encoded. The items of a stream have no encoding.
 
         Raises:
@@ -398,7 +401,7 @@ class Agent:
             sealed: Encrypt the message with a new key. Only the nodes of the group's current members can read it,
                 even if it is retained.
             durable: Store a copy for each member and queue group before returning, and deliver it until it is handled.
-                Offline members get a copy too. For a sealed copy, the registry must still list the member's node.
+                Offline members get a copy too. With ``sealed``, their nodes must still be in the registry.
             encoding: How the payload is encoded, so that typed subscribers, tools and browsers can decode it.
 
         Returns:
@@ -471,13 +474,13 @@ class Agent:
 
         Args:
             group: Tokens separated by dots. ``*`` matches one token, and a final ``>`` the rest: ``sensors.*.temp``.
-                ``message.group`` is the name that a message was published to.
-            last: First receive this many of the latest retained messages of each name and publisher.
+                ``message.group`` is the topic that a message was published to.
+            last: First receive this many of the latest retained messages per topic and publisher.
             last_values: First receive all retained messages.
             queue: The name of a queue group, of which exactly one member gets each message. Publishers learn of a new
                 member with the next heartbeats. Queue groups get no retained messages.
-            newest: Receive one message at a time: the newest of each name, publisher, key and priority. Publishers
-                never wait for this agent. Older messages are dropped, and counted as ``lost_superseded``.
+            newest: Receive one message at a time, and only the newest per topic, publisher, key and priority.
+                Older messages are dropped, and counted as ``lost_superseded``. Publishers never wait for this agent.
 
         Raises:
             UsageError: The name or the combination of options is invalid.
@@ -499,9 +502,10 @@ class Agent:
         self._groups.on_missed(self.agent_id, callback)
 
     async def leave_group(self, group: str) -> None:
-        """Leave a group, and wait until all reachable nodes are notified. Publishers then stop waiting for this agent.
+        """Leave a group, and wait until all reachable nodes are notified.
 
-        After leaving a queue group, the agent may still get messages until the next heartbeats reach the publishers.
+        The agent then no longer applies backpressure to the group's publishers. After leaving a queue group, the agent
+        may still get messages until the next heartbeats reach the publishers.
         """
         self._manager.check_open(self)
         await self._groups.leave(self, group)
@@ -509,7 +513,7 @@ class Agent:
 
     @property
     def capabilities(self) -> tuple[str, ...]:
-        """The service names under which the agent receives messages. Each assignment is announced to the mesh."""
+        """The service names under which the agent receives messages. Setting this property notifies the mesh."""
         return self._capabilities
 
     @capabilities.setter
@@ -814,9 +818,10 @@ class AgentManager:
             raise UnknownAgent(f"{agent!r} is closed: register it again")
 
     async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
-        """Give a newly started node time to discover the destination ``to``. Returns the seconds waited.
+        """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
 
-        The wait also ends when every peer has announced its agents. Raises an error if ``agent`` was closed meanwhile.
+        The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
+        meanwhile.
         """
         check_destination(to)
         if self._peers.is_synced or to in self._newcomers:
@@ -1029,7 +1034,7 @@ class AgentManager:
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
                 else:
                     continue
-            # The node was lost before the whole message was sent, so retrying with another agent creates no duplicate.
+            # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
                 if outbox.closed is not None and self._is_current(outbox):
                     raise
@@ -1040,9 +1045,9 @@ class AgentManager:
             return Receipt(outbox, number)
 
     async def _append(self, route: Route, payload: bytes, label: Label | None = None) -> int:
-        """Append to the route's outbox, waiting for room no longer than the ttl. Returns the number of the record.
+        """Append a message to the route's outbox once there is room, and return the message's record number.
 
-        Raises ``PeerLost``, and ``MessageFailed`` if the ttl runs out first.
+        Raises ``MessageFailed`` if the TTL expires during the wait, or ``PeerLost`` if the peer is lost.
         """
         if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
@@ -1134,7 +1139,7 @@ class AgentManager:
                 from_agent, to_agent, data, message_type, priority, ttl_ms, encoding, is_sealed=True
             )
         key = None
-        # Sealing with a session key adds a larger header, so use such a key only well below the size limit.
+        # Encryption with a session key adds more overhead, which could push a large message over the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
@@ -1243,7 +1248,7 @@ class AgentManager:
         return await self.pacer.flush(receipt) if is_due else receipt
 
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
-        """Answer a request that an agent has read by iteration, or confirm a durable message."""
+        """Answer a request, or confirm that a durable message was handled. See ``Agent.reply``."""
         self.thread.check()
         max_bytes = self._runtime.max_message_bytes
         if isinstance(payload, AgentMessage):
@@ -1292,7 +1297,7 @@ class AgentManager:
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
     def _remember_sender(self, node_id: str, agent_id: int) -> None:
-        """Remember the node of a sender that the registry does not list yet, so that the receiver can answer it."""
+        """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
         self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
@@ -1304,7 +1309,11 @@ class AgentManager:
         self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if entry[0] != node_id}
 
     def _check_alive(self, node_id: str) -> None:
-        """Raise ``PeerLost`` if the node is considered dead, unless a new agent on it has just sent a message."""
+        """Raise ``PeerLost`` if the registry considers the node dead.
+
+        The check is skipped if an agent that the registry does not list yet has sent a message from that node. Such a
+        message shows that the registry is out of date.
+        """
         if all(node_id != home for home, _ in self._newcomers.values()):
             self._registry.check_alive(node_id)
 

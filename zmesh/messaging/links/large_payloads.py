@@ -1,4 +1,7 @@
-"""Sends payloads above ``INLINE_BYTES`` over a link, as attachments of frames, so that they are not copied."""
+"""Sends payloads above ``INLINE_BYTES`` over a link.
+
+To avoid a copy, such a payload is not encoded into its frame. It follows as a separate buffer, the *attachment*.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,16 @@ from zmesh.messaging.protocol.session import SendSession
 from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)
-# Frames may grow to this size during a burst of large payloads, because copying 64 KiB is cheaper than sending another
-# frame. The size is limited so that the frames in flight fit into the shared-memory transport's buffers.
+# This is the target size of a frame that carries several large payloads. Copying payloads into one frame is cheaper
+# than sending a frame for each. The frames in flight must still fit into the shared-memory transport's buffers.
 BURST_FRAME_BYTES: Final = 640 * 1024
 # During a burst, large payloads up to this size share a frame instead of being sent one by one. A burst begins after
 # ``BURST_AFTER`` large payloads that are at most ``BURST_GAP_S`` apart.
 BUNDLED_BYTES: Final = 512 * 1024
-MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # The last payload may overfill the frame.
-# If the peer is on this machine, a frame with several large payloads (a bundle) may grow to this size. Copying into
-# shared memory is cheap compared with sending another frame. Over an encrypted connection, larger bundles are not
-# faster.
+# This is the hard size limit of a shared frame. A frame that is almost full can still take one more payload.
+MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
+# This replaces ``BURST_FRAME_BYTES`` if the peer is on this machine. Larger frames are faster through shared memory,
+# but bring no gain over an encrypted connection.
 LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
@@ -75,8 +78,8 @@ class LargePayloadSender:
         self.chunk_lock = PriorityLock()
         # This counts the senders that wait for the chunk lock, by priority and mailbox.
         self._lock_waiters: dict[tuple[int, int | None], int] = {}
-        # These payloads will share the attachment of the next frame. Their records must be consecutive, so a payload
-        # can be added only if its record gets the number ``_next_bundled``.
+        # ``bundle`` holds the large payloads that will be sent together in the next frame. They must have consecutive
+        # record numbers. ``_next_bundled`` is the number that the next payload must have.
         self.bundle: list[bytes] = []
         self._next_bundled = 0
         self.peer_takes_bundles = False
@@ -91,7 +94,10 @@ class LargePayloadSender:
     async def wait_for_room(
         self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
     ) -> None:
-        """Wait until ``size`` bytes may be sent without overtaking a chunked message to the same mailbox."""
+        """Wait until the outbox has room for ``size`` bytes.
+
+        To keep messages in order, this also waits for earlier large messages to the same mailbox.
+        """
         if self._outbox.budget > 0:
             return
         ticket = self._outbox.new_ticket()
@@ -123,8 +129,9 @@ class LargePayloadSender:
         if self._clock() <= self._burst_until:
             self._burst_length += 1
         else:
-            # A single pause may only mean that the process was preempted. Keep the count just below ``BURST_AFTER``, so
-            # that the burst can resume with the next payload. A second pause in a row resets the count.
+            # One pause does not end a burst, because the OS might just have preempted this process. Keep the count just
+            # below ``BURST_AFTER``, so that the next payload resumes the burst. A second pause in a row resets the
+            # count.
             self._burst_length = BURST_AFTER - 1 if self._burst_length >= BURST_AFTER else 0
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
@@ -137,7 +144,7 @@ class LargePayloadSender:
         ):
             if self._next_bundled != self._outbox.next_record or not self.bundle:
                 if self._outbox.record_groups:
-                    # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
+                    # Bundled payloads must come first in their frame, so flush the records that are already queued.
                     self._outbox.flush()
                 self._next_bundled = self._outbox.next_record
                 self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
@@ -175,9 +182,9 @@ class LargePayloadSender:
         return number
 
     def _grow_bundle(self, size: int) -> bool:
-        """Raise the size limit of a full bundle if the peer is on this machine. Returns whether there is room now.
+        """Let a full frame take more large payloads if the peer is on this machine. Returns whether there is room now.
 
-        The limit is not raised in advance, because small messages could then fill the enlarged frame.
+        The frame's size limit is raised only at this point, so that frames of small messages keep the lower limit.
         """
         if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
             return False
@@ -224,8 +231,7 @@ class LargePayloadSender:
                     ticket = self._outbox.new_ticket()
         finally:
             self.chunk_lock.leave()
-            # The outbox reserved room for the whole remaining payload when it last woke this sender. At most one chunk
-            # was sent since then, so offer the unused room to other senders.
+            # The outbox may have reserved more room than this sender used. Let other senders have the rest.
             self._outbox.wake_senders()
 
     async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
@@ -244,15 +250,16 @@ class LargePayloadSender:
     def fits_one_piece(self, size: int, priority: int) -> bool:
         """Whether a payload can be sent without splitting it into chunks.
 
-        While another payload is being sent in chunks, an urgent payload gets a higher limit, so that it need not wait.
+        Only one payload can be sent in chunks at a time. While that happens, urgent payloads are sent whole up to a
+        larger size, so that they need not wait.
         """
         is_urgent = priority >= HIGH and self.chunk_lock.is_taken
         return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
 
     def end_of_chunk(self, total: int, offset: int) -> int:
         size = self._congestion.chunk_bytes
-        # A chunk may exceed the remaining credit. If this is the last chunk before the sender must wait for credit,
-        # make it as large as the congestion window allows.
+        # A sender is allowed to overdraw its credit by one chunk. If this chunk will use up the credit anyway, make the
+        # chunk as large as the congestion window allows.
         if 0 < self._sending.room_bytes <= size:
             size = max(size, min(self._sending.path_room_bytes, ATTACHMENT_BYTES))
         return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
@@ -293,19 +300,20 @@ class LargePayloadSender:
         self._outbox.flush()
         number = self._outbox.next_record
         self._outbox.next_record = number + 1
-        # Ask for an immediate acknowledgement of a small chunk, because acknowledgements grow the congestion window.
+        # Chunks are small while the congestion window is small. The window grows only when acknowledgements arrive, so
+        # ask the peer to acknowledge a small chunk immediately.
         is_measured = end < len(view) and len(attachment) < ATTACHMENT_BYTES
         header = self._outbox.encode_frame(number, [record_group], FLAG_ACK_NOW if is_measured else 0)
         self._outbox.commit_frame(1, len(header) + len(attachment), (header, attachment))
         return number
 
     def _expiry_of(self, route: Route) -> float | None:
-        # In an answer, the field ``ttl_ms`` holds the agent's load instead of a TTL.
+        # Replies have no TTL. They reuse the field ``ttl_ms`` to report the load of the replying agent.
         is_answer = REPLY <= route.kind <= FAILURE
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Set the route's TTL to the time left until ``expires_at``. The route must belong to a single message."""
+        """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
 

@@ -30,14 +30,13 @@ ReplicasByShard = Sequence[tuple[str, ...]]
 class ShardMap:
     """Maps each shard to its replicas, the nodes that store it.
 
-    The map follows the current *epoch*: an agreed list of the nodes that store shards. Before the first epoch, the map
-    normally uses one live node per machine.
+    The map follows the current *epoch*: an agreed list of the nodes that store shards. While a shard moves, both its
+    current and its previous replicas store it. If all of those nodes are down, other nodes accept the shard's writes
+    until a replica returns. These substitutes are the *fallback replicas*.
 
-    While a shard moves, both its current and its previous replicas store it. If all of those nodes are down, other
-    nodes accept the shard's writes until a replica returns. These substitutes are the *fallback replicas*.
-
-    Before the first epoch, older zmesh versions spread the shards over all live nodes. An older node can join at any
-    time, and must find the data. So the replicas of that older layout keep their copies too, as previous replicas.
+    Until the first epoch is agreed, the map normally uses one live node per machine. Older zmesh versions use every
+    live node instead, so they look for a shard on different nodes. In case an older node joins, those nodes store the
+    shard too. The map lists them as previous replicas.
     """
 
     def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
@@ -47,7 +46,7 @@ class ShardMap:
         self._placement = Placement()
         self._previous_placement = Placement()
         self.epoch: Epoch | None = None
-        # This is true while this node is leaving the mesh. It then does not stand in for replicas that are down.
+        # A node that is leaving the mesh does not choose itself as a substitute for replicas that are down.
         self.is_leaving = False
         # The following fields are computed by ``update``. ``previous_replicas`` is empty unless shards are moving.
         self.candidates: list[PlacementCandidate] = []
@@ -62,10 +61,11 @@ class ShardMap:
     def find_candidates(self) -> list[PlacementCandidate]:
         """Return the live nodes that may store shards, sorted by name.
 
-        Nodes on ephemeral machines are left out, because they could all vanish at once. They are included in two cases:
+        Nodes on ephemeral machines could all vanish at once, so they are used only in two cases:
 
         - No other eligible node is up.
-        - An eligible node runs an older version, which includes them. All nodes must compute the same placement.
+        - An eligible node runs an older zmesh version. That version uses ephemeral machines like any other, and all
+          nodes must compute the same placement.
         """
         records = sorted(self._eligible_records(), key=lambda record: record.node_id)
         # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
@@ -77,9 +77,10 @@ class ShardMap:
         return {record.node_id: record.machine for record in self._registry.records_up()}
 
     def choose(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
-        """Choose the nodes that will store shards. Every node must compute the same result.
+        """Choose the nodes that will store shards, normally one candidate per machine.
 
-        This normally picks one candidate per machine. If an eligible node runs an older version, it picks them all.
+        Older zmesh versions choose every candidate. While an eligible node runs such a version, this method does the
+        same, because all nodes must compute the same result.
         """
         return one_per_machine(candidates, self.machine_ids()) if self._all_place_by_machine() else tuple(candidates)
 
@@ -109,7 +110,7 @@ class ShardMap:
         return any(record.node_id == node_id for record in self._registry.records_up())
 
     def may_answer(self, node_id: str) -> bool:
-        """Whether a replica is up, or another node on the same machine is about to replace it."""
+        """Whether the node is up, or is a dead replica that a node on the same machine can replace."""
         return self.is_up(node_id) or node_id in self.replaceable_replicas()
 
     def replaceable_replicas(self) -> list[str]:

@@ -46,7 +46,7 @@ _TIMED: Final = b"timed"
 # ``_QUEUED`` and the other per-state buckets.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
-# There is one bucket per job format version. It holds the unfinished jobs that need a worker for that version.
+# There is one such bucket per version of the job format. It holds unfinished jobs that older workers cannot run.
 _OF_FORMAT: Final = b"format %d"
 # This pattern finds the fields that affect a job's buckets. For speed, records without these fields are not decoded.
 # 0xA6 is MessagePack's prefix for a six-byte string. It keeps ``format`` from matching ``worker_format``.
@@ -138,9 +138,10 @@ class JobIndex:
     async def select(
         self, wanted: JobFilter, default_states: Sequence[JobState], before: float = inf, limit: float = inf
     ) -> list[KeyValue]:
-        """Return the store entries of the matching jobs, the newest first.
+        """Return the store entries of up to ``limit`` jobs that match ``wanted``, the newest first.
 
-        For speed, only the entries with the wanted state, owner and id are decoded.
+        ``default_states`` applies if ``wanted`` names no state. Only jobs that were created before the store revision
+        ``before`` are returned.
         """
         await self._refresh()
         states = default_states if wanted.state is None else [wanted.state]
@@ -164,7 +165,7 @@ class JobIndex:
         return found
 
     def matches(self, wanted: JobFilter, record: JobRecord) -> bool:
-        """Whether a job has the wanted state, owner and time."""
+        """Whether a job's state, owner and creation time pass the filter ``wanted``."""
         return (
             wanted.includes_time(record.created_ms)
             and wanted.owner in (None, record.owner)
@@ -172,9 +173,9 @@ class JobIndex:
         )
 
     async def check_quota(self, owner: str, job_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner's jobs use more bytes than the queue has free.
+        """Raise ``BacklogFull`` if the unfinished jobs of ``owner`` take up more space than is left in the queue.
 
-        This keeps one owner from filling the whole queue.
+        This keeps one owner from filling the whole queue. The check always passes if the job ``job_id`` already exists.
         """
         store = self._store
         free_bytes = await store.count_free_bytes()
@@ -209,7 +210,8 @@ class JobIndex:
     async def _refresh(self) -> int:
         """Wait until the index is up to date, and return the number of workers.
 
-        Counting the workers also proves that the store is available, and that this node may still read the jobs.
+        The number is always read from the Raft store. So this raises an error if the store is unavailable, or if this
+        node has lost permission to read the jobs.
         """
         self._is_used = True
         needed_revision = self._store.latest_revision

@@ -1,14 +1,12 @@
 """Finds the class of a recorded exception, so that a replayed failure matches the job's ``except`` clauses.
 
-A history stores only the names of the class and its module. Importing that module would let stored data decide which
-code runs, so ``find_class`` looks among the loaded modules. It also handles three special cases.
+A job's history stores only the names of the class and its module. Importing that module would let stored data decide
+which code runs, so ``find_class`` looks among the loaded modules. It also handles three special cases:
 
-If the step imports the module inside its body, the module may not be loaded, because a replay skips that body. So the
-step's bytecode, and that of its helpers, is searched for imports from the class's package, which are then executed.
-
-If the class is defined inside a function, it is looked up in the closures of the step and its helpers.
-
-If the class has moved, a loaded exception class of the same name is used, provided that there is exactly one.
+- The step imports the module inside its body, which a replay skips. ``find_class`` finds the import statement in the
+  bytecode of the step or its helpers, and executes that statement.
+- The class is defined inside a function. ``find_class`` searches the closures of the step and its helpers.
+- The class has moved to another module. ``find_class`` uses a loaded class of the same name, if there is only one.
 
 If no class is found, ``errors.py`` either blocks the job or uses a ``placeholder_class``.
 """
@@ -34,7 +32,7 @@ ClassName = tuple[str, str]
 
 
 def find_class(name: ClassName, function: object) -> type[Exception] | None:
-    """The exception class with this name, or None. ``function`` is the step function that raised the exception."""
+    """Return the exception class with this name, or None. ``function`` is the step that raised the exception."""
     module, qualified_name = name
     if not is_local(name):
         if _find_loaded(name) is None:
@@ -66,8 +64,8 @@ def is_private_to(name: ClassName, function: object) -> bool:
         for each in _reachable_functions(function)
         if (each.__module__, each.__code__.co_qualname) == (module, owner)
     ]
-    # The class counts as private only if the function that defines it has a ``raise`` statement. Otherwise, that
-    # function is probably a class factory, which code outside the step can call too.
+    # ``owners`` holds the function that defines the class. If that function never raises anything, it is probably a
+    # class factory. Code outside the step can call a factory too, so the class is not private.
     return any(op.opname == "RAISE_VARARGS" for each in owners for op in dis.get_instructions(each))
 
 
@@ -124,7 +122,7 @@ def _rerun_imports(function: object, package: str) -> None:
     for each in _reachable_functions(function):
         for module, names in _imports_of(each):
             if module.partition(".")[0] == package:
-                # The step may try alternative imports, so some of them can fail.
+                # An import may fail harmlessly, for example if the step wraps it in ``except ImportError``.
                 with suppress(Exception):
                     importlib.__import__(module, fromlist=names)
 
@@ -142,7 +140,7 @@ def _imports_of(function: FunctionType) -> Iterator[tuple[str, tuple[str, ...]]]
 
 
 def _codes_of(code: CodeType) -> Iterator[CodeType]:
-    """A code object, and all code objects that are nested in it."""
+    """Yield ``code``, and all code objects that are nested in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -156,7 +154,10 @@ def _closure_of(function: FunctionType) -> Iterator[Any]:
 
 
 def _reachable_functions(function: Any) -> list[FunctionType]:
-    """The function, and all functions that it reaches through closures, globals, module attributes and ``self``."""
+    """Return ``function`` and the functions that it refers to, directly or indirectly.
+
+    The search follows closures, globals, module attributes and attributes of ``self``.
+    """
     owner = type(getattr(function, "__self__", function))
     start = function if inspect.isroutine(function) else type(function).__call__
     found = [each for each in [getattr(start, "__func__", start)] if type(each) is FunctionType]

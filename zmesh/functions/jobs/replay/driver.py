@@ -38,28 +38,31 @@ from zmesh.messaging.protocol.frames import encodable
 PATIENCE_S: Final = 3.0
 # While a replay waits for the job's code, it checks at this interval whether all of the job's tasks are idle.
 IDLE_CHECK_S: Final = 0.05
-# A replay waits for each event about as long as the original run took to reach it. This caps that wait.
+# A replay expects the job's code to take as long between two operations as in the original run, up to this limit.
 MAX_GAP_S: Final = 300.0
-# To reproduce a recorded event, a replay also fires timers that are due up to this long after the event. The margin is
-# needed because recorded times are imprecise.
+# Recorded times are imprecise. So when a replay advances to a recorded time, it also fires the timers that are due up
+# to this much later.
 TIMER_SLACK_US: Final = 100_000
-# A replay fires at most this many timers between two events, so that a polling loop cannot keep it busy forever.
+# A replay fires at most this many timers in a row. Otherwise, a job that polls in a loop could fire timers forever.
 MAX_TIMERS: Final = 1000
 # A replay sleeps briefly after this many events. Otherwise, the simulator would report a busy loop.
 EVENTS_PER_PAUSE: Final = 200
 
 
 class Driver:
-    """Decides when the code of one job or step receives the outcome of each of its operations.
+    """Decides when the code of a job or step receives the outcomes of its operations, such as steps and sleeps.
 
-    The code receives outcomes in batches, called *turns*. A turn has the operations that have finished since the
-    previous turn. It is stored in one transaction, and delivered within one iteration of the event loop. The code then
-    gets time to react. A replay delivers the same turns in the same way, so ``gather``, ``wait`` and ``as_completed``
-    behave as they did in the recorded run.
+    Outcomes are delivered in batches, called *turns*. Each turn is stored in one transaction, and delivered within one
+    iteration of the event loop. A replay delivers the same turns in the same order, so ``gather``, ``wait`` and
+    ``as_completed`` behave as they did in the original run.
 
-    A waiting operation is in one of three states. It is *matched* if the history has its outcome, and *finished* if it
-    has just produced a new outcome. Otherwise it is new or was interrupted, and is *held* until the replay has ended.
-    If the replay cannot end, because the code does not start the recorded operations, the code has diverged.
+    A waiting operation is in one of three states:
+
+    - *matched*: The job's history has its outcome, which the replay will deliver.
+    - *held*: The history has no outcome for it. It will run after the replay.
+    - *finished*: It has just run. Its outcome will be part of the next turn.
+
+    If the code does not start the operations that its history lists, the code has *diverged*.
 
     The driver runs in a single task, which exists only while there is something to deliver.
     """
@@ -85,13 +88,13 @@ class Driver:
         # This heap has the operations whose recorded outcomes may be delivered out of order (see ``ScopeHistory``).
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         self._held: dict[JobOperation, None] = {}
-        # These operations have no exact match in the history. Each may still turn out to repeat a recorded call that
-        # came from another task or had other arguments.
+        # These operations have no exact match in the job's history. They may get an approximate match later, such as a
+        # recorded call of the same step with different arguments.
         self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
         self._task: asyncio.Task[None] | None = None
-        # This event is set when an operation begins, finishes or is abandoned.
+        # This event is set when an operation starts or finishes, or when the job's code stops awaiting one.
         self._activity = asyncio.Event()
         # This is true once the job's code has had enough loop iterations to react to the last outcome.
         self._is_settled = False
@@ -207,7 +210,7 @@ class Driver:
             self._slot.release()
 
     async def _advance(self) -> bool:
-        """Take the next step of the replay or of delivery. Returns False if there is nothing to do."""
+        """Do one unit of work, such as replaying an event or delivering outcomes. Returns False if there is none."""
         events = self._history.events
         if self._unordered and not (events and events[0].position < self._unordered[0][0]):
             await self._deliver_unordered()
@@ -240,7 +243,7 @@ class Driver:
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """Let the job's code catch up, but only if it is waiting for several things whose order could matter."""
+        """Call ``_settle`` if the job awaits several operations or timers, because their order could then matter."""
         if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
@@ -260,14 +263,14 @@ class Driver:
             self._journal.legacy.consume(entry)
 
     async def _record_turn(self) -> None:
-        """Store the outcomes that are waiting, and deliver them."""
+        """Store the outcomes of the finished operations, and deliver those outcomes to the job's code."""
         turn = self._recorder.next_turn()
         operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
-        # Outcomes are normally stored before the job's code sees them. ``can_wait`` says whether they may be stored
-        # afterwards instead. That is safe for an operation that ran alone and would give the same outcome after a
-        # crash, such as a sleep.
+        # Outcomes are normally stored before the job's code sees them. If ``can_wait`` stays true, they are stored in
+        # the background instead. That is safe if repeating the operation after a crash gives the same outcome, as with
+        # a sleep. The operation must also not have run concurrently with another.
         can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
             operation = self.finished[0]
@@ -294,13 +297,15 @@ class Driver:
         else:
             group = self._journal.add(*writes, is_outcome=True)
             await self._journal.flush()
-            # If the job was cancelled before the outcomes were stored, it must see the cancellation first.
+            # The write is dropped if the job was cancelled meanwhile. Put the operations back in the queue, so that the
+            # job sees the cancellation before their outcomes.
             if group.is_dropped:
                 self.finished.extendleft(reversed(operations))
                 return
             self._attempt.release_isolation()
         if self._attempt.restart is not None and operations and not self._would_repeat_step(operations):
-            # Restarting cancels all of the attempt's tasks, including this one. So use a task that the worker owns.
+            # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
+            # belongs to the worker.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
         await self._slot.acquire()
         await self._clock.make_room()
@@ -311,7 +316,7 @@ class Driver:
         await self._settle_if_concurrent()
 
     def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
-        """Whether a step is running that has recorded no progress, and would start over if the job restarted now."""
+        """Whether restarting the job now would make a running step start over from its beginning."""
         others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
         steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
         return not all(self._journal.entries_of(step.scope_id) for step in steps)
@@ -340,7 +345,7 @@ class Driver:
         await self._settle_if_concurrent()
 
     async def _follow(self, event: ReplayEvent) -> None:
-        """Replay one event. If the job's code does not reproduce it, skip the event or handle the divergence."""
+        """Try to replay the next event of the job's history. On success, remove the event from the queue."""
         events = self._history.events
         time_us = event.position[1]
         if event.action is Action.RESTART:
@@ -384,7 +389,7 @@ class Driver:
         return event.action is Action.DELIVER or entry.key not in self._matched
 
     async def _reach(self, event: ReplayEvent) -> bool:
-        """Wait for the job's code to reproduce ``event`` by starting or abandoning an operation.
+        """Wait for the job's code to do what ``event`` recorded: start an operation, or stop awaiting one.
 
         Returns True if the replay can move on to the next event, or False if the caller must try again.
         """
@@ -407,7 +412,11 @@ class Driver:
         return await self._wait_or_skip(event)
 
     async def _wait_or_skip(self, event: ReplayEvent) -> bool:
-        """Wait longer for an event that the job's code has not reproduced. Returns True if the event is skipped."""
+        """Handle a recorded event that the job's code has not repeated yet.
+
+        This waits for the code, then tries an approximate match, and finally gives up on the event. Returns True if the
+        replay should skip the event.
+        """
         if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
             return False
         is_skipping = self._departure != NEVER and bool(self._matched)
@@ -424,15 +433,16 @@ class Driver:
         if not self._matched:
             await self._depart()
             return False
-        # The code is already waiting for a later recorded outcome, so a deploy must have removed or moved this
-        # operation. Skip the event, but keep its outcome available in case the code asks for it later.
+        # The job's code already awaits an operation from later in its history. So a deploy has probably removed or
+        # moved the operation of ``event``. Skip the event, but keep its outcome in case the code asks for it later.
         self._unorder(event.entry)
         return True
 
     def _expected_s(self, time_us: int) -> float:
-        """Estimate how many seconds the job's code needs to reach the recorded time ``time_us``.
+        """Return how many seconds to wait for the job's code to reach the time ``time_us`` in its history.
 
-        The result is 0 if the code is blocked on timers that only the replay can fire, because waiting would not help.
+        During a replay, the driver fires the job's timers. If the code waits only for such timers, it cannot advance by
+        itself, so the result is 0.
         """
         clock = self._clock
         is_held_back = clock.is_exact and clock.has_pending and self._tasks.is_idle
@@ -477,7 +487,8 @@ class Driver:
     async def _wait_for_activity(self) -> None:
         """Wait until the job's code makes progress.
 
-        If ``_unnamed`` is not empty, the wait also ends when all of the job's tasks become idle.
+        If some operations have no exact match in the history, also return when all of the job's tasks become idle. The
+        caller can then look for approximate matches.
         """
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
@@ -489,10 +500,9 @@ class Driver:
                 self._activity.set()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
-        """Match the recorded sleep ``entry`` with a waiting sleep of any duration. Returns True on a match.
+        """Match the recorded sleep ``entry`` with a sleep that the job is awaiting. Returns True on a match.
 
-        Sleeps are normally matched by duration. This fallback lets a replay continue after a deploy has changed a
-        sleep's duration.
+        The durations need not be equal, so a replay can continue after a deploy has changed the length of a sleep.
         """
         if (
             entry.step.kind != OperationKind.SLEEP
@@ -515,7 +525,7 @@ class Driver:
                 self._queue_unordered(operation, entry)
 
     def end_replay(self) -> None:
-        """End the replay. Outcomes that it has not delivered remain available to the job's code, in any order."""
+        """Stop enforcing the recorded order. The job's code can still get the remaining recorded outcomes."""
         history = self._history
         if history.events or not self._clock.is_replaying:
             self._clock.restart_at(history.end[1])
@@ -526,9 +536,13 @@ class Driver:
         self._recorder.turn = max(self._recorder.turn, history.end[0])
 
     async def _depart(self) -> None:
-        """Handle a job that has diverged from its history. Run new operations if that is safe, or block the job."""
+        """Handle a job whose code no longer does what its history recorded.
+
+        The unexpected operations are run if that is safe. Otherwise, the job stops in the state ``BLOCKED``.
+        """
         self.end_replay()
-        # The original run abandoned these operations, but this run is still awaiting them. Treat them as new.
+        # The original run stopped awaiting these operations, so they have no recorded result. This run still awaits
+        # them, so treat them as new operations.
         for operation in self._matched.values():
             if operation.entry is not None:
                 self.consume(operation.entry)
@@ -557,7 +571,10 @@ class Driver:
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
 
     async def _replay_wakeups(self, group: WakeupGroup) -> bool:
-        """Fire the timers and thread completions that ``group`` records. Returns False if some have yet to fire."""
+        """Try to replay ``group``, a recorded batch of expired timers and finished threads.
+
+        Returns True once the whole batch has been replayed. Until then, the caller must call this again.
+        """
         clock = self._clock
         await self._settle()
         if not clock.is_exact:
@@ -581,7 +598,10 @@ class Driver:
         return False
 
     def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Return the timers and thread completions that ``group`` lists, or None if any is not ready to fire."""
+        """Find the job's pending timers and threads that correspond to the recorded ones in ``group``.
+
+        Returns None if any of them is not ready yet.
+        """
         found: dict[Wakeup, None] = {}
         for source, delay_us in group.together:
             pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
@@ -591,17 +611,17 @@ class Driver:
             if not differences:
                 return None
             nearest = min(differences, key=differences.__getitem__)
-            # A timer with the wrong delay may be the outer of two nested timeouts. A busy task may be about to start
-            # the inner timeout, so do not choose a timer yet.
+            # No timer has the recorded duration. If the job's code is still running, it may be about to set the right
+            # timer, for example in a nested ``asyncio.timeout``. So do not choose a timer yet.
             if differences[nearest] > TIMER_SLACK_US and source.function != SLEEP and not self._tasks.is_idle:
                 return None
             found[nearest] = None
         return list(found)
 
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Pick the next timer or thread completion to replay, and decrement its count in ``group``.
+        """Choose the next timer or thread that should wake the job, and decrement its count in ``group.counts``.
 
-        This is used when the history recorded only the number of wakeups, and not their order.
+        For a long series of wakeups, the history stores only these counts, and not the order.
         """
         counts = group.counts
         wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
@@ -619,7 +639,10 @@ class Driver:
     # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
     async def _name_remaining(self) -> None:
-        """After the replay, try to pair unmatched operations with unused history entries. Run the rest as new."""
+        """Look for approximate matches for the operations that had no exact match in the job's history.
+
+        This runs after the replay. Operations that still have no match are executed as new operations.
+        """
         self._is_settled = False
         await self._settle()
         has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
@@ -657,12 +680,10 @@ class Driver:
     def _matching_origin(
         self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
     ) -> CallOrigin | None:
-        """Return the waiting call in ``origins`` that best matches the call ``recorded``, or None.
+        """Choose which of the current calls in ``origins`` repeats the call ``recorded`` from the job's history.
 
-        The first choice is a call with the same arguments, even from another task. Tasks that share a queue may take
-        different items in each attempt.
-
-        The second choice is a call in ``changed``, which lists the calls whose arguments match no unused history entry.
+        A call with the same arguments is preferred, even if another task makes it. The fallback is a call in
+        ``changed``, the calls whose arguments differ from the history. Returns None if no call matches.
         """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]
@@ -676,7 +697,10 @@ class Driver:
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     async def _await_cancel(self) -> None:
-        """Deliver a pending cancellation after the replay. Inside a step, only wait until the job has received it."""
+        """Deliver a cancellation that had to wait for the end of the replay.
+
+        Only the job's own ``Driver`` delivers the cancellation. The ``Driver`` of a step waits until that has happened.
+        """
         if self._recorder.id:
             self._resume_steps()
             self._attempt.busy_replays -= 1
@@ -695,7 +719,7 @@ class Driver:
         await self._cancel()
 
     async def _cancel(self) -> None:
-        """Raise ``CancelledError`` in the job. Interrupted steps are replayed first, so that they can clean up."""
+        """Raise ``CancelledError`` in the job. First resume its unfinished steps, so that their cleanup code runs."""
         is_resuming = self._resume_steps()
         while is_resuming:
             await asyncio.sleep(0.001)
@@ -705,9 +729,9 @@ class Driver:
         await self._settle()
 
     def _resume_steps(self) -> bool:
-        """Resume each interrupted step that has its own history, so that it can clean up.
+        """Resume the steps that an earlier attempt left unfinished, so that they can clean up on cancellation.
 
-        Returns whether any step was resumed.
+        Only steps that have recorded operations of their own are resumed. Returns whether there were any.
         """
         resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
         self._release(resumed)
