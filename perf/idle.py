@@ -37,7 +37,8 @@ async def archive(text: str) -> int:
     return len(text)
 """
 MODULES = {"plain": PLAIN, "durable": PLAIN + DURABLE}
-LONE_GOAL_MS = 2.0  # CPU time per idle second
+# The next two goals are in milliseconds of CPU time per idle second.
+LONE_GOAL_MS = 2.0
 WORKER_GOAL_MS = 4.0
 START_GOAL_S = 30.0
 START_TIMEOUT_S = 180.0
@@ -68,7 +69,8 @@ def _cpu_s(pid: int) -> float:
 def _children(pid: int) -> list[int]:
     children = []
     for path in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # the process has ended
+        # The process may have exited since it was listed.
+        with contextlib.suppress(OSError):
             if int(path.read_text().rpartition(")")[2].split()[1]) == pid:
                 children.append(int(path.parent.name))
     return children

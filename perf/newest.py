@@ -69,7 +69,7 @@ GOALS = [
 
 @side
 async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Publish warm-up pictures until every viewer has received one, and then publish at the frame rate."""
+    """Simulate the camera. Publish warm-up pictures until every subscriber has one, and then 30 per second."""
     agent, picture = await network.register_agent(LISTENING), bytearray(job.size)
     announce(network, channel)
 
@@ -93,7 +93,7 @@ async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Record the age of each picture. ``job.pattern`` selects how this viewer is slowed down."""
+    """Subscribe to the camera, and record each picture's latency. ``job.pattern`` selects how to slow down."""
     ages_s: list[float] = []
     warm, last = asyncio.Event(), asyncio.Event()
 
@@ -153,7 +153,8 @@ def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
         "cpu_percent_sender": filmed["cpu_percent"],
         "fast_got_percent": 100 * len(fast_ages) / count,
         "fast_oldest_ms": 1000 * max(fast_ages),
-        # Exclude the last picture: no newer picture replaces it, so it waits until the viewer is ready.
+        # A picture that waits for the slow viewer is normally replaced by a newer one. The last picture is never
+        # replaced and can grow much older, so exclude it.
         "slow_oldest_ms": 1000 * max(slow_ages[:-1], default=0.0),
     }
 

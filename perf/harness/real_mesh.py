@@ -1,7 +1,7 @@
-"""The ``real-`` cases of ``perf/membership.py``: a mesh of control planes on loopback sockets.
+"""Runs the ``real-*`` benchmarks of ``perf/membership.py``, in which nodes use real sockets on loopback.
 
-In large meshes, each process hosts several nodes to save memory. The keys, certificates and processes are created
-before the clock starts.
+Each node runs only its control plane. In large meshes, each process hosts several nodes to save memory. The measured
+times do not include creating the keys, certificates and processes.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Hosting:
         self._sizes: set[int] = set()
 
     def start(self, count: int, seeds: list[tuple[str, int]], seed: int) -> dict[str, Any]:
-        """Start up to ``count`` more nodes, which connect to ``seeds``."""
+        """Start up to ``count`` more nodes, which connect to the addresses in ``seeds``. ``seed`` is a random seed."""
         began = time.monotonic()
         ports = []
         for number, identity in zip(range(count), self._identities, strict=False):
@@ -175,7 +175,7 @@ def _pss_kib() -> int:
 
 
 def serve(identities: Sequence[Identity], preset: str, commands: int, answers: int) -> None:
-    """Execute the commands from one file descriptor until it closes, and write the replies to the other."""
+    """Execute JSON commands from the pipe ``commands`` until it closes. Write each reply to the pipe ``answers``."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     hosting = Hosting(identities, PRESETS[preset].timings)
@@ -192,7 +192,7 @@ def serve(identities: Sequence[Identity], preset: str, commands: int, answers: i
     hosting.stop()
 
 
-# Nodes are spread over up to this many processes, because the threads of one interpreter contend for the GIL.
+# This is the maximum number of processes to divide the nodes among. Nodes in the same process contend for the GIL.
 PROCESSES = 200
 VICTIMS = 10
 # A run is aborted after ``LIMIT_S``. The last ``SPARE_S`` of that time are reserved for reporting the timeout.

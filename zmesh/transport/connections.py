@@ -40,8 +40,8 @@ from zmesh.transport.tls import TlsConnection, TlsListener
 from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
 from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubSocket
 
-# If a peer on this machine does not answer on its Unix socket within this time, frames are sent over ZeroMQ. The peer's
-# event loop may be busy, or its authentication (ZAP) handler may not know this node yet.
+# How long to wait for a local peer to accept a Unix socket connection, before falling back to ZeroMQ. A peer can be
+# slow to accept if its event loop is busy, or if it does not know this node's key yet.
 UNIX_FALLBACK_S: Final = 0.5
 # How long to wait for TLS before frames go over ZeroMQ. The peer's firewall may drop packets to the TLS port.
 TLS_FALLBACK_S: Final = 0.05
@@ -57,9 +57,10 @@ RETRY: Final = Backoff(1.0, 60.0)
 class PeerTransport:
     """Implements ``Transport``: the connection to one peer, over the fastest transport that works.
 
-    ``open`` tries a direct connection, and falls back to ZeroMQ if that fails or is slow to answer. While ZeroMQ is in
-    use, the direct connection is retried with exponential backoff. The attribute ``send`` is always the bound method of
-    the connection in use, which saves a call for each frame.
+    ``open`` tries a direct (Unix or TLS) connection, and falls back to ZeroMQ if that fails or is slow to answer. While
+    ZeroMQ is in use, the direct connection is retried with exponential backoff.
+
+    ``self.send`` is set to the current connection's own ``send`` method. A wrapper would cost an extra call per frame.
     """
 
     def __init__(
@@ -136,7 +137,8 @@ class PeerTransport:
         if not is_tried:
             self._try_again_later()
         elif self._last_direct_attempt_failed:
-            # Fall back immediately, so that a firewalled port does not delay every connection.
+            # The direct connection failed last time, perhaps because of a firewall. Open ZeroMQ now instead of waiting
+            # for another failure.
             self._open_dealer()
 
     def close(self, linger_ms: int = 0) -> None:
@@ -240,8 +242,8 @@ class PeerTransport:
         was_in_use = self._uses_direct
         self._close_direct()
         if was_in_use:
-            # The DEALER is still open if the switch from ZeroMQ was unfinished. Close it too, so that no later frame
-            # overtakes the frames that were lost with the direct connection.
+            # The ZeroMQ socket may still be open. Close it too, or it would deliver new frames before the link has
+            # resent the frames that were just lost.
             self._dealer.close()
             self._stop_timer()
             self._timer = self._loop.call_later(RECONNECT_DELAY_S, self._reconnect)
@@ -302,7 +304,7 @@ class PeerTransport:
 
 
 class NodeTransports:
-    """Implements ``Transports`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
+    """Implements ``Transports``: creates the connections, listeners and publish/subscribe sockets of a node.
 
     Callers must close the objects that this class creates. This class does not own the ZeroMQ context.
     """
@@ -330,7 +332,6 @@ class NodeTransports:
         is alive.
         """
         # Use ``monotonic`` to time acknowledgements, because uvloop's ``loop.time`` has only millisecond resolution.
-        # The wall clock stays in nanoseconds, because a wrapper that converts the unit would cost an extra call.
         self.clock: Callable[[], float] = monotonic
         self.lease_clock: Callable[[], float] = clock_with_sleep()
         self.wall_ns: Callable[[], int] = time_ns
@@ -345,7 +346,7 @@ class NodeTransports:
         self._uses_tls = uses_tls
         self._tls_socket = tls_socket
         self._opened: dict[str, PeerTransport] = {}  # The keys are the peers' fingerprints.
-        # This class never closes these tasks, because each transport cancels the tasks that it has started.
+        # This task group needs no cleanup, because each transport cancels the tasks that it has started.
         self._tasks = Tasks(incidents)
         self._subscribers = UnixSubscribers()
         self._relays = relays
@@ -358,7 +359,7 @@ class NodeTransports:
         return transport.connection if transport is not None else ""
 
     def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> PeerTransport:
-        """Create a transport over a Unix socket, TLS or a DEALER."""
+        """Create a transport to one peer. Call its ``open`` method to connect."""
         return PeerTransport(
             self._loop,
             self._keys,
@@ -394,7 +395,7 @@ class NodeTransports:
         return NodePublishSocket(XpubSocket(self._loop, self._xpub, receiver), self._subscribers, receiver)
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SubscribeSocket:
-        """Subscribe over a Unix socket or a SUB."""
+        """Connect to a peer's publisher over a Unix socket or ZeroMQ. ``received`` is called with each message."""
         new_socket = partial(SubSocket, self._context, self._loop, self._keys, address, received, self._plane_state)
         if not self._uses_unix:
             return new_socket()
@@ -462,7 +463,7 @@ class ChosenSubscription:
         self._is_unix_accepted = False
         self._socket: SubSocket | None = None
         self._retry_s = RETRY.first_s
-        # The timer triggers either the fallback to a SUB or the next attempt at the Unix socket.
+        # The timer triggers either the fallback to ZeroMQ or the next attempt to connect over the Unix socket.
         self._timer: asyncio.TimerHandle | None = None
         self._try_unix()
         if self._unix is None:
@@ -542,7 +543,8 @@ class ChosenSubscription:
                 self._socket.subscribe(topic)
 
     def _use_socket_if_possible(self) -> None:
-        with suppress(OSError):  # There are too many open files. ``_try_again`` retries later.
+        # This fails if there are too many open files. ``_try_again`` then retries later.
+        with suppress(OSError):
             self._use_socket()
 
 

@@ -1,4 +1,4 @@
-"""``Execution``: one attempt to run a job, from its claim to its outcome. Its components are in ``replay/``."""
+"""Runs one attempt of a job on a worker. The code that records and replays the job's steps is in ``replay/``."""
 
 from __future__ import annotations
 
@@ -72,13 +72,13 @@ from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 logger = logging.getLogger("zmesh.jobs")
 # The transaction that ends a job deletes at most this many keys, which leaves room for its other writes.
 MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10
-# A successful job keeps references to at most this many child jobs, because each reference is a key in the store.
+# After a job succeeds, the store remembers at most this many of its child jobs. The limit saves space.
 MAX_LISTED_CHILDREN: Final = 1000
 T = TypeVar("T")
 
 
 class JobScope(NamedTuple):
-    """A job's running attempt, paired with the ``Scope`` of the current task."""
+    """A job's running attempt, and the ``Scope`` that records and replays the current task's operations."""
 
     execution: Execution
     scope: Scope
@@ -114,7 +114,8 @@ class Execution(JobInvocation):
     ) -> None:
         """Prepare the attempt.
 
-        Jobs that may have crashed a worker run one at a time. Calling ``release_isolation`` lets the next one start.
+        ``release_isolation`` matters only if the job is suspected of having crashed a worker. Such jobs run one at a
+        time, and this callback lets the next one start.
         """
         super().__init__(context.server.threads, context.server.step_threads)
         attempt = AttemptContext(context, job_id, record, revision, release_isolation, self._on_cancel)
@@ -134,11 +135,12 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # Hold the job's concurrency slot until the function starts. Then ``_root`` takes over the slot.
+        # ``_root`` will run the function's operations and manage the job's concurrency slot. Hold the slot here until
+        # ``_root`` is created.
         self._root: Scope | None = None
         self._slot.hold()
-        # The job's function was waiting for these subprocesses when it was interrupted. Its cleanup code gets a chance
-        # to end them before ``close`` kills them.
+        # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
+        # the job's own cleanup code leaves running.
         self._subprocesses: list[Subprocess] = []
         self._storing_timeout: asyncio.Task[None] | None = None
         self._handover: tuple[JobRecord, list[Operation]] | None = None
@@ -190,15 +192,15 @@ class Execution(JobInvocation):
 
     @property
     def progressed_at(self) -> float:
-        """When the job last started, resumed, got an outcome or reported progress, by the loop's clock."""
+        """The event loop time at which the job last started, resumed, finished an operation or reported progress."""
         return self._lifecycle.progressed_at
 
     def add_data_key(self, key: str) -> None:
-        """Register a store key that was written outside the journal, so that it is cleaned up with the job's data."""
+        """Register a store key as part of this job's data, so that the key is cleaned up with the job."""
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """Return the store keys of the child jobs that a replay of this job will not wait for."""
+        """Return the store keys of the child jobs that this job no longer needs. ``data`` is this job's history."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
         return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
@@ -206,7 +208,10 @@ class Execution(JobInvocation):
     # -- from start to end ---------------------------------------------------------------------------------------------
 
     async def run(self, data: Sequence[KeyValue]) -> None:
-        """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
+        """Run the job's function, and store its outcome.
+
+        ``data`` has the job's stored arguments and history. Raises the store's errors, such as ``Refused``.
+        """
         limit_s = attempt_time_limit(self.record, self._context.settings.time_limit_s)
         timer = self._lifecycle.loop.call_later(limit_s, self._time_out, limit_s) if limit_s else None
         began = self._runtime.clock()
@@ -323,7 +328,7 @@ class Execution(JobInvocation):
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
         lifecycle = self._lifecycle
-        # Store nothing: the code that stopped the attempt is responsible for releasing the job.
+        # If the attempt was stopped, the code that stopped it is responsible for updating the store.
         if lifecycle.state is AttemptState.STOPPED:
             return
         if self._claim.is_cancelled:
@@ -340,7 +345,7 @@ class Execution(JobInvocation):
             await self._store_result(outcome)
 
     def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
-        """Return the updated job record and the writes that save this attempt. Commit both in one transaction."""
+        """Return the updated job record and the writes that save this attempt. The caller must commit both together."""
         # A worker may claim a job just to mark it as failed. The function has not run then, so no attempt is stored.
         if not record.began_ms:
             return record, []
@@ -355,7 +360,10 @@ class Execution(JobInvocation):
         await self._claim.requeue(record, *writes)
 
     async def _store_result(self, result: StoredResult) -> None:
-        """End the job as done. Delete its arguments and history, but keep its timeline, attempts and children."""
+        """Store the job's result, and mark the job as done.
+
+        The job's arguments and history are deleted. The lists of its steps, attempts and child jobs are kept.
+        """
         keys = self._store.keys
         prefix = self._journal.prefix
         self._report_unreplayed_steps()
@@ -421,8 +429,8 @@ class Execution(JobInvocation):
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             # Report the first exception of the group, because the group's own message does not say what failed.
             error = error.exceptions[0]
-        # ``UnrecordedValue`` means that the job needed details of a step's exception, but they were not recorded. The
-        # job is requeued below, so that the step runs again. This happens only after ``Job.unblock``.
+        # A job that was resumed with ``Job.unblock`` may use an exception attribute that is missing from its history.
+        # That raises ``UnrecordedValue``. The job is then requeued below, so that the failed step runs again.
         is_unrecorded = isinstance(error, UnrecordedValue)
         may_retry = self._root is None or self._root.rewind(raised)
         self._output.supersede_running_steps()
@@ -486,7 +494,8 @@ class Execution(JobInvocation):
         return [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)]
 
     def _note_subprocesses(self) -> None:
-        # Reading the stacks of all threads is slow, so skip it for a job that has returned or is suspended.
+        # Finding the job's subprocesses requires reading the stacks of all threads. That is slow, so skip it if the job
+        # has returned or is suspended.
         is_running = self.needs_slot and self._lifecycle.state is not AttemptState.ENDED
         if is_running or self.has_threads:
             age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
@@ -495,7 +504,7 @@ class Execution(JobInvocation):
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     def cancel(self, revision: int) -> None:
-        """Handle the cancellation that was written at this revision. The job's function may still clean up."""
+        """Cancel the job's function, and let it clean up. ``revision`` is the store revision of the cancellation."""
         self._claim.note_cancelled(revision)
 
     def _on_cancel(self) -> None:
@@ -577,8 +586,8 @@ class Execution(JobInvocation):
             await self._slot.drain(None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
-            # A drain and a shutdown may call this method concurrently. ``_end_attempt`` must run only once, because it
-            # closes the job's log, so cache its result. Only one caller's transaction will succeed.
+            # A drain and a shutdown may both call this method. Cache the writes, because ``_end_attempt`` closes the
+            # job's log and must run only once. Only one caller's transaction will succeed.
             if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
                 state = JobState.ASKING if record.question_id else JobState.QUEUED
@@ -644,8 +653,8 @@ class Execution(JobInvocation):
             identity = f"id {function}/{job_id}".encode()
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            # Tasks that spawn identical child jobs may run in a different order in each attempt. Derive the child's id
-            # from the job's history instead of the call order, so that each task gets the same child again.
+            # A generated ``job_id`` depends on the order of the calls. If several tasks spawn identical children, that
+            # order can differ on replay. ``key_for`` returns an id that does not depend on the order.
             if spelling is not None and operation.is_shared:
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)
@@ -683,7 +692,7 @@ class Execution(JobInvocation):
 
 
 class _Undecodable(Exception):
-    """This worker's code cannot decode the job's arguments. A worker with other code may be able to."""
+    """This worker cannot decode the job's arguments. A worker with another version of the function may succeed."""
 
 
 class NotReplayable(Exception):

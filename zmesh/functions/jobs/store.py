@@ -106,7 +106,7 @@ REGISTRATION_S: Final = 10.0
 VALIDATION_TIMEOUT_S: Final = 2.0
 # This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
 TRACEBACK_TIMEOUT_S: Final = 2.0
-# A worker that is shutting down waits at most this long to record its departure in the store.
+# A worker writes to the store that it is shutting down. This is the timeout for that write.
 DEPARTURE_TIMEOUT_S: Final = 1.0
 # Before reading a job that was just spawned, wait this long for it to finish. Short jobs then need only one read.
 SHORT_JOB_S: Final = 0.05
@@ -207,7 +207,8 @@ class JobStore(ABC):
         self._processes = processes
         self._tasks = runtime.tasks
         self.catalog = catalog
-        # The next four attributes cache what the store last reported about the workers:
+        # These attributes cache what the store last reported about the workers:
+        # - ``_workers`` has the names of the live workers.
         # - ``_lacks_workers`` is True if no worker is running or starting.
         # - ``stall_reason`` is set only if all workers are stalled.
         # - ``worker_format`` is the newest storage format that any worker supports.
@@ -219,7 +220,7 @@ class JobStore(ABC):
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False
-        # This is the revision of the last change that the watch has delivered, or infinity before the first change.
+        # This is the revision of the last change that ``_watch_task`` has received, or infinity if there was none.
         self._watch_revision = inf
         # These are the id and the store revision of the last job that this node queued.
         self._last_spawn = "", 0
@@ -270,7 +271,7 @@ class JobStore(ABC):
         start_ms = options.start_ms(now_ms)
         record = JobRecord(
             uid=uid,
-            # The tags count twice, because the record is stored under two keys.
+            # The store keeps two copies of the record, so the tags take up twice their size.
             size_class=size_class_of(len(arguments) + tag_chars * 2),
             caller=self.runtime.node_id,
             owner=owner,
@@ -343,11 +344,11 @@ class JobStore(ABC):
         needs_new_grant = size > LARGE_JOB_BYTES
         async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
             while True:
-                # ``has_room`` is a transaction condition. It fails once this node has used up its share of the queue's
-                # free space (see ``JobBacklog``).
+                # ``has_room`` is a transaction condition. It fails when this node must read the queue's size again (see
+                # ``JobBacklog``).
                 #
-                # Build the condition before awaiting the quota check. Another task could renew the share meanwhile, and
-                # the new share could let the owner exceed its quota.
+                # Build the condition before awaiting the quota check, so that both rely on the same queue size. A
+                # condition that was built later could admit a job whose quota check is out of date.
                 has_room = self.backlog.has_room(record.backlog_class)
                 if needs_new_grant:
                     has_room = replace(has_room, operand=0)
@@ -356,13 +357,12 @@ class JobStore(ABC):
                 if record.owner:
                     await self._check_quota(record.owner, None if revision else job_id)
                 otherwise = tuple(reads)
-                # On this node's first spawn, add the function to the store's list of functions. The write goes in the
-                # ``otherwise`` branch, because the first transaction always fails: ``has_room`` is false until the node
-                # has read the queue's size.
+                # On this node's first spawn, add the function to the store's list of functions. That first transaction
+                # always fails, because the node has not read the queue's size yet. So add the write to ``otherwise``,
+                # which runs on failure.
                 if not self.backlog.has_grants:
                     otherwise += (Put(keys.directory_entry, b""),)
-                # If ``has_room.operand`` is 0, that condition is certain to fail, so there is no need to send the
-                # writes.
+                # ``has_room`` tests ``counter < operand``. With an operand of 0 it must fail, so omit the writes.
                 txn = Txn((*conditions, has_room), tuple(writes) if has_room.operand else (), otherwise)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
@@ -384,14 +384,17 @@ class JobStore(ABC):
 
     @abstractmethod
     async def _check_quota(self, owner: str, new_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner has reached its quota, unless a job with ``new_id`` already exists."""
+        """Raise ``BacklogFull`` if ``owner`` has reached its quota.
+
+        ``new_id`` is the id of the job to add. If that job already exists, it needs no more space, so the check passes.
+        """
 
     async def count_free_bytes(self) -> int:
         """Read the job queue's size from the store, and return the number of free bytes."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
-        # Record each counter's revision, so that later ``JobIndex`` queries include every job that was counted here.
+        # The job index can lag behind the store. Make its later queries wait for every job that was counted here.
         for counter in counters:
             self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
@@ -429,10 +432,10 @@ class JobStore(ABC):
         return len(self._workers)
 
     def _update_workers(self, entries: Sequence[KeyValue]) -> None:
-        """Update what is known about the workers from their registrations.
+        """Update the cached list of workers. ``entries`` are the workers' registrations in the store.
 
-        Registrations of dead workers are ignored. A surviving worker normally removes them, but the last worker to die
-        stays registered until its lease expires.
+        A dead worker stays registered until another worker removes it or its lease expires, so this method filters out
+        dead workers.
         """
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
@@ -457,7 +460,7 @@ class JobStore(ABC):
         )
 
     def obstacle_of(self, record: JobRecord) -> str:
-        """Return the reason why a job cannot continue, or "" if it can. This uses the cached list of workers."""
+        """Return why a job cannot continue, such as a missing worker, or "" if it can. This does not read the store."""
         if record.has_ended:
             return ""
         if record.is_blocked:
@@ -535,8 +538,8 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        # Prefer the short list of recent steps. Workers older than storage format 5 do not update that list, so read
-        # all steps if such a worker ran the job.
+        # Since storage format 5, workers copy a job's most recent steps to ``JOB_RECENT``. Reading those copies is
+        # cheaper than reading all steps.
         if record.worker_format >= FORMAT_5:
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
@@ -609,8 +612,8 @@ class JobStore(ABC):
     async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
         """Yield a job's current state, and then yield it again after each change.
 
-        A change of ``blocked_reason`` also counts. A slow consumer skips to the latest state. The iteration continues
-        after an outage of the store.
+        The state is also yielded when the function loses its last worker or gains its first. A slow consumer skips to
+        the latest state. An outage of the store does not end the iteration.
 
         If you have already read the job, pass that snapshot as ``seen``. This can save a read.
         """
@@ -731,8 +734,8 @@ class JobStore(ABC):
             self._watch_revision = status.mod_revision
             for waiter in self._waiters.get(status.key, ()):
                 waiter.status = status
-                # If no worker is known, a new worker may have made this change. Make the waiter read from the store,
-                # which refreshes the list of workers.
+                # A job has changed although the cached list of workers is empty, so a worker may have started. Make the
+                # waiter read from the store, which refreshes the list.
                 if not self._workers:
                     waiter.must_read = True
                 waiter.wakeup.set()
@@ -815,9 +818,9 @@ class JobStore(ABC):
                 )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """Whether the job's worker has rejected the answer that was stored at ``answer_key``.
+        """Whether the job's worker has rejected the input that a caller stored at ``answer_key``.
 
-        After a rejection, that key is gone, and the job is still waiting for the same input.
+        The input was rejected if the key has been deleted but the job is still waiting for that input.
         """
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
@@ -827,7 +830,9 @@ class JobStore(ABC):
     async def cancel(
         self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
     ) -> bool:
-        """Cancel a job, and return whether it was cancelled.
+        """Cancel a job. Returns False if the job has already ended, or if ``only_if(record)`` is false.
+
+        Set ``with_parent`` if the job is being cancelled because its parent job has ended.
 
         If a worker is running the job, the store rejects that worker's further writes for the job.
         """
@@ -881,7 +886,7 @@ class JobStore(ABC):
     async def requeue_ended(
         self, job_id: str, record: JobRecord, status: KeyValue, parent: Parent | None = None
     ) -> bool:
-        """Retry a job that has ended. Returns False if its status has changed. Raises ``BacklogFull``."""
+        """Retry a job that has ended. Returns False if ``status`` is out of date. Raises ``BacklogFull``."""
         if parent is None:
             await self._check_budget(job_id)
         queued = replace(

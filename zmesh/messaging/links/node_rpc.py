@@ -28,8 +28,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.registry.registry import Registry
 
-# ``NodeRpc`` registers a handler for each of these reply types at startup. Waiting for the first call would be too
-# late: a restarted node can receive replies that were meant for its previous process.
+# ``NodeRpc`` registers a handler for each of these reply types at startup. A reply can arrive before the node has made
+# any call, if the node has restarted and its previous process sent the request.
 REPLY_TYPES: Final = (
     ActivityReport,
     AuditReport,
@@ -108,8 +108,8 @@ class NodeRpc:
     ) -> R:
         """Like ``call``, for a reply that comes in several parts. Returns the last part.
 
-        ``on_part`` gets each part, and returns whether it is the last. If the session ends after the request was sent,
-        the call keeps waiting: the caller's timeout ends it.
+        ``on_part`` is called with each part, and must return True for the last part. Unlike ``call``, this method keeps
+        waiting if the peer is lost, so always use it with a timeout.
         """
         return await self._call(node_id, make_request, reply_type, on_part)
 

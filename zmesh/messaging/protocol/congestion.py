@@ -1,8 +1,8 @@
 """Congestion control: how many bytes a link may have in flight (docs/design/06-the-life-of-a-message.md).
 
-Nothing can overtake bytes that were handed to a connection, whether they wait in a socket, a relay or a router. So a
-link hands over only as much as its path delivers in a short time. The other messages wait at their senders, where
-priorities apply. The receiver takes no part in this, except that it acknowledges frames as it always does.
+An urgent message cannot overtake data that is already buffered in a socket, a relay or a router. So a link sends only
+as much as the network can deliver in a short time. The remaining messages wait on the sending node, where urgent
+messages can go first. The receiver only has to acknowledge frames, as usual.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
-# These are the bounds of the target queueing delay. Some queueing keeps the path busy while a process is preempted, but
-# too much delays urgent messages. Within the bounds, the target is two round trips, which lets the congestion window
-# grow faster than TCP's slow start.
+# The congestion window aims for a queueing delay of two round trips, clamped to this range. A short queue keeps the
+# network busy while a process is preempted. A long queue would delay urgent messages.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
-INITIAL_WINDOW_BYTES: Final = 64 * KIB  # This takes a quarter of a second at 2 Mbit/s.
+# Sending this many bytes takes a quarter of a second at 2 Mbit/s.
+INITIAL_WINDOW_BYTES: Final = 64 * KIB
 MIN_WINDOW_BYTES: Final = 16 * KIB
-# A path whose estimated window is at least this large never counts as slow, even if it has a queueing delay.
+# A queueing delay is taken as a sign of a slow network only while the estimated window is below this size.
 FAST_WINDOW_BYTES: Final = 256 * KIB
 # The window grows by at most this factor per round trip. A traffic shaper lets a first burst pass at full speed, so an
 # early measurement can far overestimate the bandwidth.
 MAX_GROWTH: Final = 9
-# Large payloads are split so that this many chunks fit in the window. Acknowledgements then keep arriving while the
-# window is full.
+# Large payloads are split so that this many chunks fit in the window. The sender can then send a new chunk as soon as
+# one is acknowledged, while the others are still in flight.
 CHUNKS_PER_WINDOW: Final = 8
 MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
 # A payload up to this size is never split.
@@ -43,8 +43,8 @@ TIMESTAMP_STEP_S: Final = 0.001
 OVERLOAD_FACTOR: Final = 1.5
 # A window estimate is remembered for at least this long, and at most twice as long.
 MEMORY_S: Final = 2.0
-# If a queueing delay lasts this long, the window shrinks until the queue has drained. The delay of the empty path is
-# then measured again, which costs one round trip.
+# If a queueing delay lasts this long, the window shrinks until the queue has drained. This lets the link measure the
+# minimum round-trip time again.
 BASE_S: Final = 20.0
 # A peer counts as stalled after this long without an acknowledgement. That is enough time for even a 64 kbit/s path to
 # deliver its first chunk.
@@ -82,8 +82,8 @@ class CongestionWindow:
     Queueing delay is measured one way, with the peer's timestamps, as in LEDBAT (RFC 6817). Round-trip times alone
     would not show which direction is congested.
 
-    If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders. Credit
-    still limits them. A path that is known to be slow keeps its window.
+    If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders that
+    still have credit. This does not apply to a path that is known to be slow, where late acknowledgements are normal.
     """
 
     __slots__ = (
@@ -107,10 +107,10 @@ class CongestionWindow:
     )
 
     def __init__(self) -> None:
-        # These frames are being timed. The link needs to call ``acknowledged`` only while there are any.
+        # These sent frames are being timed. While the deque is empty, the link can skip calling ``acknowledged``.
         self.measured: deque[_SentFrame] = deque()
         self._mode = _Mode.MEASURING
-        # Frames that were sent before this time give no valid measurement.
+        # Frames that were sent before this time are not measured, because a reconnect or a stall has delayed them.
         self._valid_from = -inf
         self._progress_at = -inf
         self._forget_path()
@@ -125,14 +125,14 @@ class CongestionWindow:
         # This is the time of the last measurement that showed little or no queueing delay.
         self._base_at = -inf
         self._draining_since = inf
-        # This is the one-way delay without a queue, plus the offset between the two clocks.
+        # This is the minimum one-way delay to the peer. It includes the offset between the two nodes' clocks.
         self._one_way_base_s = inf
-        # This is the smallest number of bytes in flight that was measured. The minimum delays above already include the
-        # time to send that many bytes, so ``_measure`` excludes those bytes when it times a burst.
+        # This is the smallest number of bytes that were in flight during any measurement.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:
-        # These are the largest window estimates of the current and of the previous period of ``MEMORY_S``.
+        # Time is divided into periods of ``MEMORY_S`` seconds. These are the largest window estimates of the current
+        # period and of the previous period.
         self._recent_bytes = 0
         self._earlier_bytes = 0
         self._period_ends_at: float | None = None
@@ -152,7 +152,8 @@ class CongestionWindow:
     def connected(self, now: float, *, is_local: bool) -> None:
         """Restart the delay measurements for a new connection, which may use a different network path."""
         if self._base_s < inf:
-            # Do not time retransmitted frames, because their acknowledgement could belong to either copy.
+            # The link now resends its unacknowledged frames. Do not time them, because an acknowledgement could be for
+            # either the original or the copy.
             self._valid_from = now
         else:
             for frame in self.measured:
@@ -201,8 +202,8 @@ class CongestionWindow:
         self.measured_from_bytes = MEASURED_BYTES
         queued_s = one_way_s - self._one_way_base_s
 
-        # Estimate the bandwidth from how far apart the frames of a burst arrived. This works long before the path is
-        # saturated.
+        # Estimate the bandwidth from the arrival times of frames that were sent together. The slower the network, the
+        # further apart they arrive.
         spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
         spread_bytes = in_flight - max(frame.oldest_bytes, self._base_bytes)
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
@@ -235,8 +236,8 @@ class CongestionWindow:
             self._recent_bytes = 0
             self._period_ends_at = now + MEMORY_S
         self._recent_bytes = max(self._recent_bytes, estimate)
-        # Shrink below the initial window only if a queue was seen. Otherwise, a small estimate means that the program
-        # sends little, and not that the path is slow.
+        # A small estimate may just mean that the program sends little. So shrink below the initial window only if a
+        # queueing delay has shown that the path is slow.
         least = INITIAL_WINDOW_BYTES if self._queued_since is None else MIN_WINDOW_BYTES
         window_bytes = max(self._recent_bytes, self._earlier_bytes, least)
         if self._draining_since < inf:
@@ -245,9 +246,9 @@ class CongestionWindow:
             self._resize(window_bytes)
 
     def handle_timeout(self, now: float) -> bool:
-        """Remove the limit if the peer has stalled, or reset the window if the link is idle.
+        """Update the window if ``next_deadline`` has passed. Returns whether it has passed.
 
-        Returns whether either has happened.
+        If the peer has stopped acknowledging, the window becomes unlimited. If the link is idle, the window is reset.
         """
         due = self.next_deadline()
         if due is None or now < due:

@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 
 from zmesh.functions.encoding import is_json, read_untyped, write_in_order
 
-# Each task of a job has an id (``ScopeTask.path``). This many bytes at its end depend only on the task's position in
-# the task tree, so they stay the same if a coroutine is renamed.
+# Each asyncio task of a job has an id (``ScopeTask.path``). The id ends with a suffix of this length, which depends
+# only on the task's position in the task tree. Renaming a coroutine does not change the suffix.
 POSITION_BYTES: Final = 4
 
 
 def child_identity(function: str, arguments: bytes) -> bytes:
-    """Return the bytes that determine a child job's id. A resumed parent gets the same bytes, and so the same child."""
+    """Return the bytes from which a child job's id is derived. They are the same in every attempt of the parent job."""
     return write_in_order(("spawn", function, arguments if is_json(arguments) else read_untyped(arguments)))
 
 
@@ -25,7 +25,7 @@ class Name(NamedTuple):
     # This hashes what identifies the operation, such as a step's function and arguments.
     digest: bytes
     text: str
-    # This counts the earlier tries under this name, which failed or were abandoned.
+    # This counts the earlier tries of the operation. Each of them failed or was cancelled.
     tries: int
     occurrence: int = 0
 
@@ -35,7 +35,7 @@ def name_of(digest: bytes, occurrence: int) -> Name:
 
 
 class CallOrigin(NamedTuple):
-    """Where a call came from. This distinguishes identical operations, in whatever order their tasks run."""
+    """Identifies the task that called an operation. A replay uses this to tell identical calls apart."""
 
     # This is the ``ScopeTask.path`` of the calling task, an id that is the same in every attempt.
     task: bytes = b""
@@ -54,14 +54,16 @@ class Names:
     - the operation's *identity*, such as a step's function and arguments
     - the number of earlier operations with the same identity
 
-    Each step counts its nested operations separately, because a replay skips them once the step has been recorded.
+    Each step has its own ``Names`` for the operations inside it. A replay skips finished steps, so a count for the
+    whole job would differ between attempts.
     """
 
     __slots__ = ("_key", "_occurrences", "_unused")
 
     def __init__(self, key: str) -> None:
         self._key = key.encode()[-64:]
-        # Both dicts are keyed by identity digest. ``_unused`` has the names for the next tries of failed steps.
+        # Both dicts are keyed by ``digest_of(identity)``. ``_occurrences`` counts the names given out. ``_unused``
+        # holds the names of failed steps, which their retries will reuse.
         self._occurrences: dict[bytes, int] = {}
         self._unused: dict[bytes, deque[Name]] = {}
 
@@ -80,29 +82,30 @@ class Names:
         return name_of(digest, occurrence)
 
     def give_back(self, name: Name) -> None:
-        """Release the name of a failed or abandoned step, so that the next identical step reuses the name.
+        """Release the name of a failed or cancelled step, so that the next identical step reuses the name.
 
-        All tries in a retry loop therefore share one name. This matters when the whole job is retried, which deletes
-        the recorded errors. The loop then finds the recorded success immediately, and does not run the step again.
+        Suppose that a loop calls a step until it succeeds on the third try. If the whole job is retried later, the two
+        errors are deleted from its history. Because all tries share one name, the loop's first try then finds the
+        recorded result, and the step does not run again.
         """
         self._unused.setdefault(name.digest, deque()).append(name._replace(tries=name.tries + 1))
 
 
 class _Retry(NamedTuple):
-    """A name that is reserved for the next try of a failed or abandoned step."""
+    """A name that is reserved for the next try of a failed or cancelled step."""
 
     name: Name
     origin: CallOrigin
-    # At the time of the failure, the enclosing job or parent step had created this many tasks.
+    # This is the number of tasks that had been created when the step failed. It is used to recognize newer tasks.
     tasks: int
 
 
 class Namesakes:
-    """Names identical operations in a job's history, such as the same step called by several tasks.
+    """Assigns a distinct name to each of a job's identical calls, such as the same step called by several tasks.
 
-    The tasks may run in a different order in each attempt, so the order of the calls cannot identify them. Instead, the
-    history stores each call's name with its ``CallOrigin``. On replay, the call with the same origin gets that name. If
-    no call has that origin, ``best_match`` picks one.
+    The tasks may run in a different order in each attempt, so numbering the calls in order would not work. Instead, the
+    job's history stores each name with the ``CallOrigin`` of its call. On replay, the call with the same origin gets
+    that name. If no call has that origin, ``best_match`` picks the most similar call.
     """
 
     __slots__ = (
@@ -168,27 +171,27 @@ class Namesakes:
         if recorded is not None and recorded in own:
             return self._claim_if_certain(recorded, origin)
         for retry in self._retries:
-            # A retry loop may run each try in a new task, as ``wait_for`` can. So a task that was created after the
-            # failure, and passes the same arguments, also counts as the next try.
+            # Check whether this call retries a failed step. A retry usually comes from the same task. It can also come
+            # from a new task, as with ``wait_for``, but must then have the same arguments.
             is_next_task = task_number > retry.tasks and origin.arguments == retry.origin.arguments
             if origin.task == retry.origin.task or is_next_task:
                 self._retries.remove(retry)
                 return retry.name
-        # There is no exact match, so try this task's first unmatched call in the history. Call numbers can shift,
-        # because a retried job skips its failed tries.
+        # There is no exact match, so try this task's oldest recorded call that has not been replayed. It can be the
+        # same call with another ``ordinal``, because a retried job does not repeat the calls that failed.
         #
-        # The condition excludes a call that was interrupted before it could be recorded. Such a call must run again,
-        # instead of getting the result of a later call.
+        # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
+        # call was interrupted, so it must run again.
         if own and (recorded is not None or self._recorded[own[0]].ordinal < origin.ordinal):
             return self._claim_if_certain(own[0], origin)
         return None if self._unclaimed else self.take_new()
 
     def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
-        """Match the call ``origin`` to the history entry ``name``. Return the name, or None if the match is unsure."""
+        """Assign the recorded ``name`` to the call ``origin``. Returns None if the name may belong to another call."""
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
-            # The arguments seem to change with each attempt, so tolerate the mismatch. That avoids a wait of up to
-            # several seconds for a better match. But refuse if another call in the history has exactly these arguments.
+            # The arguments seem to change with each attempt. Accept them unless they match another recorded call,
+            # because returning None could delay this call by several seconds.
             is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
@@ -200,7 +203,7 @@ class Namesakes:
                 return name
 
     def take_next(self) -> Name:
-        """Return the next unused name in numerical order, even if the job's history assigns it to another task."""
+        """Return the unused name with the next ``occurrence``, even if another task had it in an earlier attempt."""
         unclaimed = self.unclaimed()
         while True:
             self._occurrence += 1
@@ -220,9 +223,10 @@ class Namesakes:
         return name
 
     def give_back(self, name: Name, origin: CallOrigin, tasks: int) -> None:
-        """Reserve the name of a failed or abandoned step for its next try.
+        """Reserve the name of a failed or cancelled step for the step's next try.
 
-        Concurrent tasks do not get the name, because they could then receive the abandoned try's result.
+        ``tasks`` is the number of tasks created so far. Of those tasks, only the step's caller can reuse the name. This
+        keeps the others from receiving a result that was meant for that caller.
         """
         next_try = name._replace(tries=name.tries + 1)
         recorded = self._recorded.get(next_try)
