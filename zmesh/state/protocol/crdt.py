@@ -424,6 +424,8 @@ class Shard:
             changes.add(item)
             self._put(key, key_items, item)
         for dot in removed:
+            if dot.replica_id == self.replica_id:
+                self._skip_forgotten(dot.counter)
             self.context.add(dot)
             changes.drop(dot, self._drop(key, key_items, dot), is_own=False)
         self._tidy(key, key_items)

@@ -425,3 +425,16 @@ def test_an_expired_sibling_is_not_seen() -> None:
     shard = Shard("a")
     put_versioned(shard, "x", b"1", 1, expires_ms=100)
     assert (versions(shard, 99), versions(shard, 100)) == ([b"1"], [])
+
+
+def test_a_rolled_back_replica_does_not_reuse_a_dot_that_it_sees_removed() -> None:
+    peer = Shard("b")
+    lost = Shard("a").put("key", *register(b"lost"))
+    peer.join((KeyDelta("key", (lost,), ()),))
+    peer.delete("key")
+
+    restored = Shard("a")
+    restored.join((KeyDelta("key", (), (lost.dot,)),))
+    new = restored.put("key", *register(b"new"))
+    peer.join((KeyDelta("key", (new,), ()),))
+    assert list(values(peer, "key").values()) == [b"new"]
