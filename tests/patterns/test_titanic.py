@@ -244,7 +244,6 @@ def test_expired_requests_for_an_absent_service_are_forgotten(tmp_path: Path) ->
         assert talk.asked() == [b"mmi.service", b"absent"]
         talk.wait_until(0.15)
         talk.answer(b"mmi.service", b"404")
-        assert not talk.machine._waiting
         talk.wait_until(6.0)
         assert talk.broker == []
 

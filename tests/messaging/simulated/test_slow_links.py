@@ -12,6 +12,8 @@ from tests.subjects.slow_links import SlowLinksSubject
 from tests.support.directed import directed
 from tests.support.real_meshes import give_up_peer, node_of
 from zmesh import MessageFailed, MessagePriority
+from zmesh.state.channel import Service
+from zmesh.state.consistency import encode_causes_in_frames
 from zmesh.testing import Delay, Rule, draw_scenario, inspect_node, run_trial
 
 LOW, NORMAL, HIGH, CRITICAL = MessagePriority
@@ -361,7 +363,8 @@ async def test_an_urgent_message_does_not_overtake_a_large_causal_history(mesh):
     await asyncio.sleep(2)
 
     async def see_writes_and_send():
-        robot._announce_causes(robot.past.add(history))
+        for part in encode_causes_in_frames(history):
+            robot.channel.send("server", Service.CAUSES, part, is_urgent=True)
         await pair.agent.send(11, b"read", priority=CRITICAL)
 
     await pair.robot.call(see_writes_and_send)

@@ -151,7 +151,7 @@ async def test_a_burst_with_multibyte_text_stays_below_the_frame_size_limit(mesh
     a = await mesh.node("a")
     await member(a, 2, handler=lambda message: None)
     await a.call((await a.agent(1)).publish, "news", b"")
-    topic = node_of(a.network).agent_manager.groups._published["news"]
+    topic = node_of(a.network).agent_manager.groups.publisher.topic("news")
     text = "\N{GRINNING FACE}" * 50
     statistics = node_of(a.network).plane.runtime.statistics
     frame_sizes = []

@@ -229,7 +229,7 @@ def _asyncio_frames() -> list[FrameType] | None:
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
             # This is zmesh's wrapper around a job's task, so the call comes from a job. The search gets this far if the
-            # task runs only asyncio's code, as in ``create_task(asyncio.sleep(1))``.
+            # task runs only asyncio's code, such as ``asyncio.sleep``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
