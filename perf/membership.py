@@ -58,7 +58,7 @@ LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 
 
 class UnfetchedRecords(RecordStore):
-    """A stub that never downloads the details of other members, so that the benchmark measures only gossip traffic."""
+    """A stub that never fetches membership records, so that the benchmark measures only gossip traffic."""
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Ignore the changes."""
@@ -184,7 +184,7 @@ class PlainSwim(GossipOnly):
 
 
 def plain_settings(settings: MembershipSettings) -> MembershipSettings:
-    """Return a copy of ``settings`` in which one peer's suspicion is enough to remove a node."""
+    """Return a copy of ``settings`` in which one peer's accusation is enough to remove a node."""
     return replace(settings, quorum=1, agreement=0.0)
 
 

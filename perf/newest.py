@@ -93,7 +93,7 @@ async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 @side
 async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Subscribe to the camera, and record each picture's latency. ``job.pattern`` selects how to slow down."""
+    """Subscribe to the camera, and record each picture's age. ``job.pattern`` selects what slows this viewer."""
     ages_s: list[float] = []
     warm, last = asyncio.Event(), asyncio.Event()
 

@@ -9,8 +9,8 @@ default, the links have no delay. ``--round-trip-ms 50 --preset wan`` imitates t
   behind a NAT. The peer is the laptop's relay (``its-relay``), another public member (``one-hidden``), or also behind a
   NAT (``both-hidden``). The baseline is the same topology with forwarded ports.
 - ``first-join``: the time from when a new node starts to join until requests succeed in both directions.
-- ``back/...``: the time from the end of an outage until requests succeed again. In each case, a relay fails, or the
-  laptop sleeps, freezes or changes networks.
+- ``back/...``: the time until requests succeed again after a relay fails, or the laptop sleeps, freezes or changes
+  networks. The clock starts as soon as a route exists. With a spare relay, that is the moment of the failure.
 
 Outages last 10 s, except in ``frozen-briefly`` (5 s) and ``frozen-long`` (40 s).
 """

@@ -160,14 +160,14 @@ GOALS = (Goal(SENDS, "messages_per_second", BY_ID, at_least=0.6),)
 
 
 def contender(pattern: str, loop: str, measure: partial[Measured]) -> Contender:
-    """Return the benchmark variant for ``pattern``, which is a load-balancing strategy or ``BY_ID``."""
+    """Return the contender for ``pattern``, which is a load-balancing strategy or ``BY_ID``."""
     if pattern == BY_ID:
         return Contender("id", f"{BY_ID},{loop}", measure, loop)
     return Contender("zmesh", f"{pattern},{loop}", measure, loop)
 
 
 def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstanding",)) -> Iterator[Contender]:
-    """Yield the benchmark variants that measure one-way throughput."""
+    """Yield the contenders that measure one-way throughput."""
     job = partial(Job, count=max(2, int(400_000 * scale)), size=64, warmup=2_000, loop=loop)
     for pattern in (*strategies, BY_ID):
         sides = (job("routing.receive", pattern=pattern), job("routing.send", pattern=pattern))
@@ -175,7 +175,7 @@ def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstandi
 
 
 def requests(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the benchmark variants that measure request throughput."""
+    """Yield the contenders that measure request throughput."""
     job = partial(Job, count=max(1000, int(100_000 * scale)), size=64, warmup=5_000, in_flight=1000, loop=loop)
     for pattern in (*STRATEGIES, BY_ID):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
@@ -183,7 +183,7 @@ def requests(scale: float, loop: str) -> Iterator[Contender]:
 
 
 def tail(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the benchmark variants that measure tail latency with one slow agent."""
+    """Yield the contenders that measure tail latency with one slow agent."""
     job = partial(Job, count=max(320, int(3_000 * scale)), size=64, warmup=200, in_flight=16, number=1, loop=loop)
     for pattern in ("round-robin", HEDGED, "power-of-two", "least-outstanding"):
         sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))

@@ -44,7 +44,7 @@ GOALS = (
 
 
 def contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
-    """Yield the benchmarks to compare: one for each zmesh transport, and one for Zenoh.
+    """Yield the contenders: one for each zmesh transport, and one for Zenoh.
 
     ``identity`` is the path of Zenoh's certificate.
     """

@@ -322,7 +322,8 @@ class HistoryChecker:
     def holdings(self) -> tuple[int, int, int]:
         """Check the use of the lock, and return three counts: ``(acquisitions, conflicts, rejected fencing tokens)``.
 
-        A conflict means that two holders got the same fencing token, or used the lock at the same time.
+        A conflict means that two holders got the same fencing token, or that a holder acquired the lock while an
+        earlier holder still believed that it held the lock.
         """
         held = sorted((call for call in self.calls if call.name == "hold"), key=lambda call: call.arguments[1])
         twice = 0

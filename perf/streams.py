@@ -118,7 +118,7 @@ CANCEL = "cancel/1"
 
 
 def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
-    """Yield two benchmarks to compare. One uses ``agent.stream``, and the other uses ``agent.send``."""
+    """Yield two contenders. One uses ``agent.stream``, and the other uses ``agent.send``."""
     job = partial(Job, count=max(100, int(SIZES[size] * scale)), size=size, warmup=200, loop=loop)
     measure = partial(measure_stream, job("streams.produce"), job("streams.take"))
     yield Contender("zmesh", f"stream,{loop}", measure, loop)

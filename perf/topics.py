@@ -111,7 +111,11 @@ asyncio.run(main())
 
 @contextlib.contextmanager
 def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
-    """Run the Python source ``program`` in a subprocess, and kill the subprocess when the ``with`` block ends."""
+    """Run the Python source ``program`` in a subprocess, and kill the subprocess when the ``with`` block ends.
+
+    The first two items of ``system.script`` are the publisher's and the subscriber's source code. Any further items are
+    passed to the program as arguments.
+    """
     with system.start("-c", program, str(count), *system.script[2:]) as process:
         try:
             yield process

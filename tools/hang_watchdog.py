@@ -50,7 +50,7 @@ class WorkerHung(Exception):
 
 
 class HangWatchdog:
-    """Uses a signal to interrupt code that blocks the event loop.
+    """Uses a signal to interrupt code that blocks the event loop, in a node that has no supervisor.
 
     Normally the control thread sends the signal. That thread cannot run while the blocking code holds the GIL, so a
     kernel timer sends the signal as a fallback. The timer counts CPU time, so suspending the process does not trigger
@@ -76,7 +76,7 @@ class HangWatchdog:
         """Record that the event loop is running."""
         self._ticked_at = time.monotonic()
         # Allow unlimited blocking under pydevd, the debugger of VS Code and PyCharm. This must be decided in advance,
-        # because a pydevd breakpoint also pauses the watchdog's thread.
+        # because a pydevd breakpoint also pauses the control thread, which normally grants extra time.
         self._spared_until = inf if "pydevd" in sys.modules and not self._is_strict else 0.0
         self._signal_after_s = self._limit_s
         self._has_logged = False

@@ -88,7 +88,8 @@ def limit_wait_for_pools() -> None:
 def end_marked(mark: int, owner: int) -> None:
     """Terminate all processes that have inherited ``mark`` from the process ``owner``. See ``mark_descendants``.
 
-    ``owner`` itself is not terminated. It has usually exited already, but it may have restarted itself with ``exec``.
+    ``owner`` itself is not terminated. It may still be running, because the guard's pipe also closes when the owner
+    re-executes itself to set its hash seed.
     """
     spared = (owner, os.getpid())
     signal_marked(mark, signal.SIGTERM, spared)

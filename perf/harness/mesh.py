@@ -115,8 +115,8 @@ class TcpConnection(NamedTuple):
 async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = START_S) -> AsyncIterator[Stopwatch]:
     """Wait until the node uses ``transport``, and then yield a stopwatch.
 
-    The caller must send some warm-up messages first, because nodes connect only on demand. Raises ``WrongTransport`` if
-    the traffic inside the ``with`` block uses another transport.
+    Enter this only after a warm-up message has been acknowledged, because nodes connect only on demand. Raises
+    ``WrongTransport`` if the traffic inside the ``with`` block uses another transport.
     """
     await _wait_for_transport(network, transport, timeout_s)
     before, connections = network.statistics(), _tcp_connections(network)

@@ -116,7 +116,7 @@ class _Connection:
 
 
 def put_all(peer: socket.socket, key: bytes, value: bytes, in_flight: int) -> Callable[[int], int]:
-    """Return a function ``put(count)`` that writes ``value`` to etcd ``count`` times."""
+    """Return a function ``put(count)`` that writes ``value`` to etcd ``count`` times, and returns the number done."""
     connection = _Connection(peer, _message(key, value))
 
     def put(count: int) -> int:

@@ -284,7 +284,7 @@ class _Client:
     # -- locks ---------------------------------------------------------------------------------------------------------
 
     async def _use_lock(self) -> None:
-        """Increment the fenced counter with a separate read and write, while holding the lock."""
+        """Take the lock, and increment the ``FencedCounter``. A separate read and write let lost updates show."""
         lock = self._network.coordinator.lock("door", ttl_s=LOCK_TTL_S, timeout_s=LOCK_TIMEOUT_S)
         async with lock:
             number = self._records.began(self._name, "hold", "door", lock.fencing_token)

@@ -204,7 +204,7 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
 
 
 async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Return whether this node runs the benchmark's clients, once the parent process has sent the start signal."""
+    """Tell the parent process whether this node runs the clients. Wait for the start signal, and return that flag."""
     is_asking = await hosts_clients(network, job)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()

@@ -59,7 +59,7 @@ class Host:
 
 
 async def found(host: Host, nodes: int) -> tuple[str, str]:
-    """Start node 0. Return its address, and an invitation with which the other nodes can join."""
+    """Start node 0. Return its address, and a join string for the other nodes."""
     await host.start(0)
     return host.networks[0].info().addresses[0], host.networks[0].invite(machines=nodes)
 

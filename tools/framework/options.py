@@ -174,7 +174,7 @@ def local_addresses(config: NetworkConfig) -> list[str]:
     Worker processes are left out, to avoid joining through an orphaned worker whose supervisor has died.
     """
     if config.mesh is None and config.join is not None:
-        # The invitation in ``config.join`` names the mesh and provides the bootstrap addresses.
+        # The join string in ``config.join`` names the mesh and provides the bootstrap addresses.
         return []
     keystore = keystore_of(config)
     nodes = keystore.running() if keystore.exists() else []

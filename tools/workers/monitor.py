@@ -33,8 +33,8 @@ from zmesh.tools.workers.process import WorkerProcess
 INTERRUPT_TIMEOUT_S: Final = 2.0
 # Before a worker is killed, its jobs are released in the store. That may delay the kill by at most this time.
 EVICTION_TIMEOUT_S: Final = 5.0
-# A stopping worker counts as hung if it is still unresponsive this long after its grace period. This is shorter than
-# the timeout of the shutdown watchdog, so that the worker's jobs can be released before the process is killed.
+# A stopping worker counts as hung if it is still unresponsive this long after its grace period has ended. The shutdown
+# watchdog waits longer, so the worker's jobs can be released before that watchdog kills the process.
 LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
 # A thread that wakes this many times within ``INTERRUPT_TIMEOUT_S`` is assumed to be waiting for the GIL. Such a thread

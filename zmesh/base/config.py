@@ -30,7 +30,7 @@ DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
 # This file in the home directory names the mesh that was joined last.
 JOINED_LAST = ".joined"
-# This marks the directory of a replaced mesh. Joining a new mesh replaces any existing mesh of the same name.
+# When a new mesh replaces one of the same name, the old mesh's directory is renamed to include this marker.
 ASIDE = ".aside-"
 KIB = 1024
 MIB = 1024 * KIB
@@ -66,7 +66,7 @@ class Timings(Struct, frozen=True):
     """Custom timeouts for ``NetworkConfig.timings``, in seconds. The defaults are those of the preset ``lan``.
 
     In a mesh of more than 32 nodes, these minimums apply: 1 s for ``heartbeat_interval_s``, 1.7 s for
-    ``suspect_after_s``, and 2.4 s for ``dead_after_s``.
+    ``suspect_after_s``, and 2.4 s for ``dead_after_s``. Custom timings use these minimums even with preset="wan".
 
     A frozen process gets more time if its port still accepts connections. It is declared dead after 8 s or
     ``dead_after_s``, whichever is longer.
@@ -242,7 +242,8 @@ class NetworkConfig:
         """The name of the mesh to use.
 
         This is the ``mesh`` field if it is set, or else the most recently joined mesh. The next choices are the only
-        mesh in ``home``, and then "default". Raises ``ConfigurationError`` if the choice is ambiguous.
+        mesh in ``home``, and then "default". Raises ``ConfigurationError`` if ``home`` has several meshes to choose
+        from, and none of them is named "default".
         """
         if self.mesh is not None:
             return self.mesh
@@ -398,7 +399,7 @@ class MembershipSettings(Struct, frozen=True):
     # Removing a node that only loses some packets is not urgent. So the view leader waits this long, and then removes
     # all such nodes in one batch.
     lossy_hold_s: float = 5.0
-    # If the view leader makes no decision for this long, the next node in line takes over.
+    # Backup view leaders are ranked. Each waits this much longer than the one ahead of it before deciding a change.
     takeover_s: float = 1.0
     # Joins, leaves and updates are collected for this long, so that one membership change contains several of them.
     batch_s: float = 0.05
@@ -724,7 +725,8 @@ def without_secrets(address: str) -> str:
 def parse_advertised(text: str) -> tuple[str, int | None]:
     """Parse an ``advertise`` address into ``(host, port)``. Raises ``ConfigurationError``.
 
-    ``port`` is None if the address has no port. An IPv6 host is returned without brackets.
+    ``port`` is the external port that is forwarded to the node's first port, or None if the address has no port. An
+    IPv6 host is returned without brackets.
     """
     host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
     port = None
@@ -741,7 +743,7 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
 
 
 def _advertised_form(text: str) -> str:
-    """Return the end of the error message "address ... is not ...", with an example of a valid advertised address."""
+    """Suggest a valid form for an advertised address. The result follows the words "is not" in an error message."""
     host, _, port = text.rpartition(":")
     if _is_ipv6(host) and port.isdigit():
         return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
@@ -787,7 +789,7 @@ def _is_clear(host: str) -> bool:
 
 
 def _form(host: str) -> str:
-    """Return the end of the error message "address ... is not ...", with an example of a valid address."""
+    """Suggest a valid form for an address. The result follows the words "is not" in an error message."""
     if _is_ipv6(host):
         shorter, _, port = host.rpartition(":")
         or_with_port = f", or tcp://[{shorter}]:{port}" if port.isdigit() and _is_ipv6(shorter) else ""
@@ -1267,7 +1269,8 @@ def chosen_elsewhere(
     in_variables = {
         key: setting.read(text, setting.variable)
         for key, setting in (wanted | {_FILE.key: _FILE}).items()
-        # Treat a blank variable as unset, because some service managers cannot unset a variable.
+        # Treat a blank variable as unset, because some service managers cannot unset a variable. ``strip`` also
+        # removes the "\r" that an environment file with Windows line endings leaves in the value.
         if (text := environment.get(setting.variable, "").strip())
     }
     in_flags = {key: setting.read(flags[key], setting.flag) for key, setting in wanted.items() if key in flags}
@@ -1315,7 +1318,7 @@ def read_settings_file(path: str) -> dict[str, Value]:
 
 
 def _text_of(path: str) -> str:
-    """Read a UTF-8 or UTF-16 text file, and normalize its line endings."""
+    """Read a text file, and normalize its line endings. It must be UTF-8, or UTF-16 with a byte order mark."""
     try:
         data = user_path(path).read_bytes()
     except OSError as error:
