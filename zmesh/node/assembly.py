@@ -466,7 +466,7 @@ class Node:
     async def hand_over_jobs(self) -> None:
         """Hand over unfinished jobs to other workers.
 
-        Call this after ``finish_running_work``, and before running the user's shutdown code.
+        Call this after ``finish_running_work``, even if that was cancelled, and before the user's shutdown code.
         """
         await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
 

@@ -87,7 +87,7 @@ class NodeHome(Protocol):
         """The time at which this node started, in ms since the epoch. The value increases with every restart."""
 
     def bump_incarnation(self, above: int) -> int:
-        """Increase ``incarnation`` to a value greater than ``above``, and return the new value.
+        """Increase ``incarnation`` past both its current value and ``above``, and return the new value.
 
         Raises ``KeystoreError`` on failure.
         """

@@ -23,7 +23,7 @@ logger = logging.getLogger("zmesh.registry")
 
 # If a wait for an agent lasts this long and no other node has been found, a warning is logged.
 SILENCE_S: Final = 1.0
-# Error messages use these phrases to explain why a node's agents are unavailable.
+# Error messages use these phrases to explain why a node's agents are not chosen by capability.
 WHY_IDLE: Final = {
     NodeStatus.ACTIVE: "",
     NodeStatus.INACTIVE: "is not responding",
@@ -233,8 +233,8 @@ class Registry:
     def home_of(self, agent_id: int) -> str | None:
         """Internal. Return the node that receives the messages for ``agent_id``, or None.
 
-        The first node to register an id owns it. A node that merely misses heartbeats keeps its ids. Otherwise, an
-        attacker could take over an agent by delaying the owner's heartbeats.
+        The first node to register an id owns it, until that node gives up the id or is gone. A node that merely misses
+        heartbeats keeps its ids. Otherwise, an attacker could take over an agent by delaying the owner's heartbeats.
         """
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
         return next(filter(self.table.is_present, homes), homes[0] if homes else None)
@@ -323,7 +323,10 @@ class RegistryView:
 
 
 def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
-    """Return a copy of ``agent`` that reflects its node's current address, status and last heartbeat."""
+    """Return a copy of ``agent`` that reflects its node's current address, status and last heartbeat.
+
+    The stored agent can be out of date, because a change of a node causes no events for its agents.
+    """
     return msgspec.structs.replace(
         agent,
         address=node.address,

@@ -232,7 +232,7 @@ class BundleFrame(Frame):
 
     ``age_ms`` is the time since the frame was encoded. It is set if the frame was delayed or resent.
 
-    A frame can *bundle* the payloads of its first records: they are concatenated, and sent after the encoded frame.
+    A frame can *bundle* the payloads of its first records: they are concatenated, and sent as its attachment.
     ``bundle`` lists their sizes. A node announces that it accepts bundles by sending a frame with no records and an
     empty ``bundle``.
     """
@@ -486,7 +486,7 @@ def _check_correlations(record_group: RecordGroup) -> None:
     if record_group.kind is _INTERLEAVED:
         _check_interleaved(record_group, correlations)
     elif len(correlations) != (len(record_group.payloads) or 1):
-        # The ``or 1`` covers a single large record, whose payload is sent separately instead of in ``payloads``.
+        # The ``or 1`` covers a single large record, whose payload is the frame's attachment.
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
@@ -905,7 +905,7 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Tells other certificate issuers that the sender's certificate list has changed. They send ``AskInventory``."""
+    """Tells other certificate issuers that the sender's inventory has changed. They then send ``AskInventory``."""
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
@@ -1143,7 +1143,7 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""
     # Each message has already had this many delivery attempts at other agents.
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-    # If true, the previous receiver of these messages was lost. One of the messages may have crashed that receiver.
+    # If true, a node was lost while it had these messages. One of the messages may have crashed that node.
     is_poison_candidate: bool = False
     # If the sender has taken these messages over from another node, this is that node's name.
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
@@ -1177,7 +1177,7 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     journal_id: _JournalId
     messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
-    # This identifies the sender's process. Older nodes support neither this field nor ``options``.
+    # This identifies the sender's process. Older nodes omit and ignore this field and ``options``.
     producer_id: _Number = 0
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # If the batch has spans, ``DurableBatchOptions.at`` is an index into this list.
@@ -1237,7 +1237,8 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
     # Each pair is (producer id, last message number that the sender knows of). If the sender's disk was rolled back,
-    # the receiver can have later messages. The receiver must keep those, even though ``left`` omits them.
+    # the receiver can have later messages. Those were never reassigned, so the receiver must keep them, even though
+    # ``left`` omits them.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -1253,6 +1254,7 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # Each entry says that the receiver has finished with all messages up to the entry's ``last``.
+    # Older nodes ignore this field and those after it.
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # This requests a status update from the other side. The sender of the messages answers with ``assignments``. The
     # receiver of the messages answers with ``ended``.
@@ -1271,8 +1273,8 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # The receiver no longer has these messages: it has finished with them, or has forwarded them to another agent.
     gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # The receiver offers to give back the messages after ``last``, which it has not started to handle. The sender
-    # answers with ``assignments``.
+    # The receiver offers to give back the messages after ``last``, which it has not started to handle. The receiver
+    # then waits for the sender's answer in ``assignments``.
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 

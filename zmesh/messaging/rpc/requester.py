@@ -204,9 +204,9 @@ class Requester:
     async def open(
         self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None
     ) -> OpenRequest:
-        """Wait until the agent ``to`` is discovered and can accept a request, and then send the request.
+        """Wait until the agent ``to`` has room for a request, and then send the request.
 
-        Raises the same errors as ``Agent.request``.
+        A node that has just started first waits to discover the agent. Raises the same errors as ``Agent.request``.
         """
         requests = self.requests
         wait_s = min(timeout_s, settings.idle_s)
@@ -258,7 +258,7 @@ class Requester:
     async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
         """Wait until the receiver and the outbox have room for a request.
 
-        If the request is large, this method also sends it in chunks, and returns its sequence number. Otherwise, the
+        If the request is large, this method also sends it in chunks, and returns its record number. Otherwise, the
         method returns None, and the caller must send the request.
         """
         outbox = route.outbox

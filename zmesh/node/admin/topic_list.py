@@ -26,7 +26,8 @@ MAX_ENTRIES: Final = 2000
 # A report is split into parts of this many entries, so that each part always fits into one control message.
 ENTRIES_PER_PART: Final = 12
 MAX_SLOW_NODES: Final = 8
-# A member of a queue group is reported as slow when its mailbox holds at least this many messages.
+# A member of a queue group is reported as slow when its mailbox holds at least this many messages. Other slow
+# subscribers are detected by the topic's flow control, which does not cover queue groups.
 SLOW_QUEUE_LENGTH: Final = 100
 
 Entry = ReportedPublisher | ReportedSubscriber

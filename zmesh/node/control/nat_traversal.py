@@ -50,8 +50,8 @@ NO_ROUTE_S: Final = 0.1
 # When a relay appears in a large mesh, every member asks it for a test connection. To spread the load, each member
 # first waits a random time of up to ``SPREAD_S`` times the number of members.
 SPREAD_S: Final = 0.02
-# A change of the machine's IP addresses counts as recent for this long. After a recent change, a node behind a NAT
-# chooses a relay without first testing whether it needs one.
+# For this long after its machine has changed networks, a node behind a NAT chooses a relay without first testing
+# whether it needs one.
 MOVED_S: Final = 30.0
 MAX_WATCHED: Final = 64
 # At most this many ``PathReport`` messages are in flight. Extra ones are dropped, which is safe because nodes repeat
@@ -90,9 +90,9 @@ def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | N
 class NatTraversal:
     """Makes sure that peers can connect to this node, through a relay if necessary.
 
-    If a peer answers a handshake but never connects back, a NAT or firewall may be blocking it. This class detects such
-    peers. ``RelaySelector`` decides what to do about them, and this class does the I/O, such as opening a tunnel to a
-    relay.
+    If a peer answers a handshake but never connects back, a NAT or firewall may be blocking connections to this node.
+    This class detects such peers. ``RelaySelector`` decides what to do about them, and this class does the I/O, such as
+    opening a tunnel to a relay.
     """
 
     def __init__(
@@ -200,7 +200,7 @@ class NatTraversal:
         self._do(self._selector.revoked(node_id))
 
     def reset(self, *, has_moved: bool) -> None:
-        """Restart relay selection. ``has_moved`` is true if this machine has changed networks."""
+        """Restart relay selection, because this node has a new incarnation, or has changed networks (``has_moved``)."""
         self._known_relays.clear()
         if has_moved:
             self._moved_until = self._clock() + MOVED_S

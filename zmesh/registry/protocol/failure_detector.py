@@ -35,12 +35,13 @@ from zmesh.registry.protocol.view_change import Proposals
 WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate is reported as 0 until the sample has at least this many heartbeats.
 MIN_WINDOW: Final = 10
-# ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats.
+# ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats. With two or more losses, the
+# detector waits twice as long before it accuses the neighbour.
 RECENT: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This placeholder sequence number means that no heartbeat has arrived yet. ``NONE_YET + 1`` must not be a number that a
-# message can carry, and requests for a heartbeat carry -1.
+# This placeholder sequence number means that no heartbeat has arrived yet. It cannot be -2: a poll has the number -1,
+# and would look like the next heartbeat in sequence.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
@@ -86,8 +87,8 @@ class Neighbour:
         self.timings = timings
         # If true, this node should get every heartbeat of the neighbour, so a gap in the sequence numbers is a loss.
         self.counts_losses = True
-        # The neighbour is monitored as long as ``heard_at`` is earlier than this time. ``FOREVER`` means always, and
-        # ``-FOREVER`` means never.
+        # The neighbour is monitored as long as ``heard_at`` is earlier than this time, so only a message can end the
+        # monitoring. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
         self.monitored_until = FOREVER
         # This is the earliest time to poll (ask for a heartbeat) again. ``FOREVER`` disables regular polls.
         self.poll_at = now
@@ -95,7 +96,7 @@ class Neighbour:
         # monitoring the neighbour.
         self.used_until = -FOREVER
         self.has_answered = False  # A message has arrived from the neighbour, so the connections are up.
-        # These nodes have asked whether the neighbour is alive. This node answers them when the neighbour responds.
+        # These membership leaders have asked whether the neighbour is alive, and are told when the neighbour responds.
         self.asked_by: tuple[str, ...] = ()
         # This is when another node last reported the neighbour as silent.
         self.alerted_at = -FOREVER
@@ -146,8 +147,8 @@ class Neighbour:
     def seems_gone(self) -> bool:
         """Whether the neighbour seems to have exited or restarted, as opposed to being too busy to respond.
 
-        For example, a closed connection suggests an exit, even if the neighbour's port is still open. A port forwarder
-        or another process may be listening on that port.
+        A busy process does not close its connections. So a connection closed by the neighbour suggests an exit, even if
+        the neighbour's port is still open: a port forwarder or another process may be listening there.
         """
         has_hung_up = self.is_disconnected and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
@@ -159,12 +160,12 @@ class Neighbour:
 
     @property
     def poll_after_s(self) -> float:
-        """The seconds of silence after which this node asks the neighbour for a heartbeat."""
+        """The seconds of silence before a poll: more than a heartbeat interval, but less than ``suspect_after_s``."""
         return (self.timings.interval_s + self.timings.suspect_after_s) / 2
 
     @property
     def next_poll_at(self) -> float:
-        """The time at which to ask the neighbour for a heartbeat next."""
+        """The time of the next poll, if the neighbour is monitored. The first poll need not wait for silence."""
         if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
         return max(self.poll_at, self.heard_at + self.poll_after_s)
@@ -175,7 +176,10 @@ class Neighbour:
         self.lost: tuple[int, ...] = ()
 
     def count(self, number: int) -> None:
-        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats."""
+        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
+
+        If no number was skipped, the caller may assign ``self.number`` instead of calling this method.
+        """
         missed = number - self.number - 1
         if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
             self.first = number
@@ -219,8 +223,8 @@ MIN_FOR_MAJORITY: Final = 4
 class FailureDetector:
     """Watches all neighbours, and *accuses* those that fail: it proposes their removal to the membership leaders.
 
-    A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*. This node asks the suspect for a heartbeat,
-    and connects to its port. The result decides when the suspect is accused:
+    A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*. This node polls the suspect, and probes its
+    port. The probe decides when the suspect is accused:
 
     - at once, if the connection is refused;
     - after ``frozen_after_s``, if the connection is accepted;
@@ -248,7 +252,8 @@ class FailureDetector:
         self.all_contacts: tuple[Contact, ...] = ()
         # This is true while a neighbour's membership record is missing. Call ``plan`` again when the record arrives.
         self.lacks_records = False
-        # 0 means healthy. The score rises when this node itself seems faulty, and each point adds 25% to the timeouts.
+        # This is Lifeguard's local health score, where 0 means healthy. The score rises when this node itself seems
+        # faulty, and each point adds 25% to the timeouts.
         self.local_health = 0
         # At least half of the neighbours have been responsive since this time.
         self.steady_since = FOREVER
@@ -364,8 +369,8 @@ class FailureDetector:
     def _vouch_for(self, neighbour: Neighbour) -> None:
         """Report that the neighbour is alive.
 
-        This answers the membership leaders that have asked about the neighbour. It also withdraws this node's proposal
-        to remove the neighbour for being silent.
+        This answers the membership leaders that have asked about the neighbour. It also withdraws this node's
+        accusation that the neighbour is silent.
         """
         if neighbour.asked_by:
             alive = neighbour.alive
@@ -382,6 +387,7 @@ class FailureDetector:
 
         Buffered data can still arrive after its sender has died. So if a connection has closed, traffic is ignored
         while this node probes the neighbour's port. If the port refuses the probe, traffic remains ignored.
+        Otherwise, traffic counts again, but this node keeps polling the neighbour.
         """
         neighbour = self._neighbours.get(node_id)
         if (
@@ -547,7 +553,7 @@ class FailureDetector:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def handle_timeout(self) -> None:
-        """Check the monitored neighbours, and propose removing those that have been silent for too long."""
+        """Check the monitored neighbours, and accuse those that have been silent for too long."""
         silent = self._count_silent()
         factor = self._timeout_factor(silent)
         for neighbour in self._monitored():
@@ -567,7 +573,7 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        # Skip the packet loss check in a small mesh. There, one node's report can be enough to remove a member, so one
+        # Skip the packet loss check in a small mesh. There, one accusation can be enough to remove a member, so one
         # bad network path could get a healthy member removed.
         if not self.state.view.is_small_mesh:
             self.check_losses()
@@ -664,7 +670,7 @@ class FailureDetector:
     def _report_suspected(self, neighbour: Neighbour) -> None:
         """Emit a SUSPECTED event for the neighbour, unless that has already been done.
 
-        In a large mesh, one missed heartbeat means little, so callers wait until they propose the neighbour's removal.
+        In a large mesh, one missed heartbeat means little, so callers wait until they accuse the neighbour.
         """
         if not neighbour.is_reported:
             neighbour.is_reported = True

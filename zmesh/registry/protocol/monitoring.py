@@ -5,8 +5,9 @@ machine or a frozen process. For this purpose, the machines form a ring, and so 
 exchanges heartbeats with the nodes next to it in a ring. If one of those falls silent, the node alerts the others (see
 ``FailureDetector``).
 
-A ``Watch`` says how two nodes observe each other. Both nodes compute it independently from their membership data. If
-their results differ for a while, the node that expects heartbeats requests them.
+A ``Watch`` says whether two nodes exchange heartbeats, only keep a connection open, or do neither. Both nodes compute
+it independently from their membership data. If their results differ for a while, the node that expects heartbeats
+requests them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zmesh.base.records import Alive, relays_of
 from zmesh.registry.protocol.view import NodeKind, View, ring_positions
 
 # In a large mesh, the heartbeat interval within a machine is multiplied by this factor, to save CPU time. These
-# heartbeats are still needed, because a failed node is removed only after three neighbours have reported it.
+# heartbeats are still needed, because a failed node is removed only after three neighbours have accused it.
 WIDE_LOCAL_INTERVALS: Final = 3
 
 
@@ -105,7 +106,7 @@ class _Machines:
         self._delegates = sorted((ring[0] for ring in self._rings.values()), key=ring_positions)
 
     def watch_between(self, first: Alive, second: Alive) -> Watch:
-        """Return how two nodes observe each other. The order of the arguments does not matter."""
+        """Decide whether two nodes exchange heartbeats, only stay connected, or neither. The result is symmetric."""
         if first.node_id in self._clients:
             watch = self._watch_of_client(first, second)
         elif second.node_id in self._clients:
@@ -120,7 +121,7 @@ class _Machines:
         return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
 
     def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
-        """Return how ``client`` and ``other`` observe each other.
+        """Return the ``Watch`` between ``client`` and ``other``.
 
         A client exchanges heartbeats with one server node, on the same machine if possible. To find out whether it
         needs a relay, the client also connects to one node on every other machine.
