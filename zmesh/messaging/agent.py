@@ -335,7 +335,7 @@ class Agent:
 
         The handler is an async generator, and is cancelled when the reader stops. If the handler fails, the reader gets
         the earlier items before the error. A timeout raises ``RequestTimeout``. Losing the handler's node raises
-        ``PeerLost``. With ``resume`` or ``idempotent``, the stream fails over instead. Failover starts as soon as the
+        ``PeerLost``, unless ``resume`` or ``idempotent`` lets the stream fail over. Failover starts as soon as the
         node's acknowledgements are overdue.
 
         Args:
@@ -401,7 +401,8 @@ class Agent:
             sealed: Encrypt the message with a new key. Only the nodes of the group's current members can read it,
                 even if it is retained.
             durable: Store a copy for each member and queue group before returning, and deliver it until it is handled.
-                Offline members get a copy too. With ``sealed``, their nodes must still be in the registry.
+                Offline members get a copy too, unless they have left the group. With ``sealed``, their nodes must
+                still be in the registry.
             encoding: How the payload is encoded, so that typed subscribers, tools and browsers can decode it.
 
         Returns:
@@ -571,7 +572,7 @@ class Agent:
         return message
 
     async def close(self) -> None:
-        """Unregister the agent, and drop the messages in its mailbox. A second call does nothing."""
+        """Unregister the agent, and drop and count the messages in its mailbox. A second call does nothing."""
         self._thread.check()
         if not self._mailbox.closed:
             await self._manager.unregister(self.agent_id)
@@ -995,7 +996,7 @@ class AgentManager:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
                 # Retry if the link is outdated, for example because the peer has restarted. The message was never sent
-                # completely, so a retry creates no duplicate.
+                # completely, so a retry creates no duplicate. Messages above ``LAST_CHUNK_BYTES`` are not retried.
                 if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
                     raise
                 agent.forget_routes()

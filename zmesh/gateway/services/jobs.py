@@ -4,7 +4,8 @@ To work with a function's jobs, a client needs the right to call that function (
 that were started with its own token.
 
 An *operator* is a client with the ``administer`` right. An operator sees the status of all jobs, but still needs
-``ask`` to change a job or read its data. Only an operator can raise a job's priority or time limit.
+``ask`` to change a job or read its data. Only an operator can raise a job's priority above normal, or exceed the
+function's time limit.
 
 ``zmesh mcp`` imports this module before the rest of zmesh is loaded, so avoid slow imports here.
 """
@@ -277,7 +278,7 @@ class ClientJobs:
 
 
 class ClientJob:
-    """A job that a caller has found or started. Each method checks the caller's rights again."""
+    """A gateway client's handle to one job. Every method checks the client's rights, because they can change."""
 
     def __init__(self, jobs: ClientJobs, job: Job[object], found: JobStatus) -> None:
         self._jobs = jobs

@@ -53,7 +53,7 @@ logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 # A new node that receives the handshake message HELLO or ANSWER ignores all earlier broadcasts. If the node must get
-# those broadcasts too, it is sent the substitute message from this table.
+# those broadcasts too, its neighbour uses this table to send another kind of message instead.
 WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
 # This is the timeout for the first connections to neighbours. It is long, because all nodes may be connecting at once.
 FIRST_TRY_S: Final = 3.0
@@ -214,7 +214,7 @@ class BroadcastTrees:
     # -- broadcasts of this node ---------------------------------------------------------------------------------------
 
     def publish(self, count: int, data: bytes) -> None:
-        """Send ``data``, an encoded frame of ``count`` broadcasts, along the trees."""
+        """Send ``data``, an encoded frame of ``count`` broadcasts, along the trees. The caller handles PUB/SUB."""
         machine = self.machine
         if machine.own.incarnation != self._runtime.incarnation:
             machine.set_incarnation(self._runtime.incarnation)
@@ -234,7 +234,7 @@ class BroadcastTrees:
 
     @property
     def delivered(self) -> int:
-        """The sequence number below which all of this node's broadcasts have been acknowledged."""
+        """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
         undelivered = self._own.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
@@ -296,6 +296,7 @@ class BroadcastTrees:
             self.machine.settle()
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
             # If the neighbour lists earlier broadcasts, the trees were already in use when this node joined.
+            # So do not call ``_wake``: it would make all current members, even new ones, get those old broadcasts.
             if message.entries:
                 self._is_dormant = False
                 self._first_receivers.clear()

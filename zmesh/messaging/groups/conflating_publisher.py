@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
-# These limit the count and total size of the messages buffered for one ``newest=True`` subscriber. The buffer can hold
-# as many keys as a group retains by default, or ten 4K images.
+# These limit the count and total size of the messages buffered for one ``newest=True`` subscriber, on the publishing
+# node and on the subscribing node. Each buffer can hold as many keys as a group retains by default, or ten 4K images.
 MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 # Subscriptions are limited, so that peers cannot exhaust this node's memory.
@@ -133,8 +133,9 @@ class ConflationBuffer:
 
         A batch is one large message, or up to a frame of small messages.
 
-        The subscriber can request specific messages, which ``self.asked`` lists. The batch then has only those
-        messages. They might not all fit, so ``covered`` says how many entries of the list were processed.
+        The subscriber can request updates of specific subjects, which ``self.asked`` lists. The batch is then limited
+        to those subjects. They might not all fit, so ``covered`` says how many were checked, from the start of the
+        list. Without such a request, ``covered`` is 0.
         """
         asked = self.asked
         self.asked = []

@@ -100,10 +100,11 @@ class ConflatedFeed:
         self.priority = priority
         # This is true while the publisher is waiting for this node to request the next batch.
         self.needs_request = False
-        # While a request for newer messages is unanswered, this lists the requested (group, sender, key) tuples.
+        # While a refresh request is unanswered, this lists the subjects for which it asks for newer messages.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
-        # This is the estimated round-trip time to the publisher. A message counts as fresh for at least this long.
+        # This is the estimated round-trip time to the publisher. A message counts as fresh for at least this long,
+        # because asking for a newer one would take longer than the message has waited.
         self.rtt_s = 0.0
         # This is the usual difference between a batch's send time (publisher's clock) and arrival time (local clock).
         # If a batch takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
@@ -495,7 +496,7 @@ class ConflatingSubscribers:
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def renew(self, node_id: str) -> None:
-        """Forget the unanswered requests to a publisher. They may have been lost when the previous session ended."""
+        """Forget the unanswered refresh requests to a publisher. They may have been lost with the previous session."""
         for feed in self._feeds.get(node_id, {}).values():
             feed.refreshing = []
 

@@ -89,7 +89,7 @@ def group_of(topic: bytes) -> str | None:
     return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
 
 
-# ``LocalMembers`` caches the receiving agents of at most this many topics.
+# ``LocalMembers`` caches the receiving agents of at most this many topics, as many as a node tracks for one peer.
 MAX_FOUND: Final = 20_000
 
 
@@ -379,7 +379,7 @@ class LocalMembers:
         return held
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
-        """Yield a frame's messages to a tool such as ``zmesh listen``, after decryption and policy checks."""
+        """Yield a frame's messages for an observer, such as ``zmesh listen``, after decryption and policy checks."""
         opened = self._open(origin, frame)
         if opened is None or frame.is_durable:
             return

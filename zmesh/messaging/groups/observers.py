@@ -190,7 +190,8 @@ class Observer:
 class Observers:
     """This node's observers: agents that watch groups without slowing the publishers.
 
-    Publishers on older zmesh releases do not support observers, and see this node as just another subscriber.
+    Publishers on older zmesh releases do not support observers. For those publishers, this node falls back to ordinary
+    subscriptions, which ``members`` tracks.
     """
 
     def __init__(self, plane: DataPlane, unicast: UnicastChannel) -> None:

@@ -8,7 +8,8 @@ use fewer connections, a wide mesh forwards broadcasts along spanning trees (``b
 subscribe to publishers only if a local agent has joined a group.
 
 Before its first publication to a group, a node announces that it is a publisher. It then waits, with a timeout, until
-all other nodes have subscribed or declined. Nodes do this in a small mesh too, because the mesh may become wide.
+all other nodes have subscribed or declined. Nodes do this in a small mesh too, because the mesh may become wide, and
+some peers may already consider it wide.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ GROUP_TIMEOUT_S: Final = 2.0
 MAX_GROUPS: Final = 10_000
 # A publisher that has reached ``MAX_GROUPS`` tries to evict unused groups at this interval.
 ROOM_INTERVAL_S: Final = 0.1
-# A publisher waits up to this long for its peers to subscribe.
+# A publisher waits up to this long for its peers to subscribe, which allows for many round trips and handshakes.
 SUBSCRIBE_TIMEOUT_S: Final = 2.0
 # This longer timeout applies to a node's first publication if its peers have not subscribed in advance. They must first
 # learn that the node publishes, and then connect to it.
@@ -442,7 +443,7 @@ class Groups:
             self._reconcile_pauses()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
-        """Broadcast an existing ``AgentMessage``, keeping its id and timestamp. Raises ``UsageError``."""
+        """Broadcast an existing ``AgentMessage``, keeping its id, timestamp and type. Raises ``UsageError``."""
         message_id, timestamp = checked_label(message)
         check_options(message.from_agent, message.message_type, message.priority, message.ttl)
         is_default = message.message_type is MessageType.COMMAND
@@ -459,7 +460,7 @@ class Groups:
         if not self._has_begun:
             await self._startup_peers.wait_until_complete()
         if is_broadcast and self._is_wide:
-            # A large mesh forwards broadcasts from node to node, so there are no subscriptions to wait for.
+            # A wide mesh forwards broadcasts along the trees, so there are no subscriptions to wait for.
             return
         if not self._is_announced:
             self._is_announced = True
@@ -802,7 +803,7 @@ class Groups:
                     self._subscribe_at(record, address)
 
     def set_size(self, members: int) -> None:
-        """Record the number of nodes in the mesh. In a small mesh, this node subscribes to peers in advance."""
+        """Record the size of the mesh. Up to ``FEW_MEMBERS`` nodes, this node subscribes to new peers in advance."""
         self._has_few_members = members <= FEW_MEMBERS
 
     def peer_away(self, node_id: str) -> None:
@@ -1131,7 +1132,11 @@ class Publisher:
         return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
 
     def policy_changed(self) -> None:
-        """End forbidden subscriptions, and make peers resubscribe to the groups that the new policy allows again."""
+        """End the subscriptions that the new policy forbids, and disconnect their peers.
+
+        If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
+        reconnects and resubscribes.
+        """
         changed: dict[str, None] = {}
         for node_id, groups in self._forbidden.items():
             for group in [group for group in groups if self._may_subscribe(node_id, group)]:

@@ -168,9 +168,10 @@ class Queues:
             return True
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether this message should not be buffered for an unreachable node.
+        """Whether the message is large, or more than half of ``MAX_UNHANDLED`` messages are unhandled.
 
-        Buffering could block publishers if the message is large, or if many messages are already unhandled.
+        ``_send`` then skips members on dead nodes. The message would stay buffered until such a node returns, which
+        could block publishers.
         """
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
@@ -247,7 +248,7 @@ class Queues:
             self._redeliver_soon(message, type(error)(*error.args))
 
     def node_died(self, node_id: str) -> None:
-        """Redeliver the unconfirmed messages that were sent to a dead node. They may end up being handled twice."""
+        """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
         for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
@@ -398,7 +399,10 @@ class QueuedDelivery:
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
-        """Wait until one member of each queue group has handled the message."""
+        """Wait until one member of each queue group has handled the message.
+
+        Ordinary subscribers are not waited for, because they do not report when they have handled a message.
+        """
         for message in self._queued:
             await message.handled()
 

@@ -115,7 +115,7 @@ class Subscriptions:
         self._conflating_subscribers = conflating_subscribers
         self._observers = observers
         self._tree_position = tree_position
-        # This is false in a large mesh, where nodes forward broadcasts to each other instead of subscribing to them.
+        # This is false in a wide mesh, where broadcasts arrive along trees instead of through subscriptions.
         self._hears_broadcasts = True
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
@@ -772,12 +772,15 @@ class PeerSubscription:
         return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
     def ask_again(self) -> None:
-        """Send all subscription requests again, and retry until the peer confirms them."""
+        """Send all subscription requests again, and retry until the peer confirms them.
+
+        Each confirmation includes the publisher's position, so it also reveals any missed messages.
+        """
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._runtime.timers.wake()
 
     def expect_observers(self) -> asyncio.Event:
-        """Delay the subscription to broadcasts until the caller sets the returned event.
+        """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
 
         That subscription tells the peer to start publishing. The delay lets the caller register this node's observers
         with the peer first, so that the observers miss no messages.
@@ -786,7 +789,10 @@ class PeerSubscription:
         return self._observers_confirmed
 
     def ask_for_broadcasts(self) -> None:
-        """Subscribe to broadcasts once the peer has confirmed all group subscriptions, or after ``GROUPS_FIRST_S``."""
+        """Subscribe to broadcasts if the peer has confirmed all group subscriptions and observers.
+
+        While a confirmation is missing, this does nothing, unless ``GROUPS_FIRST_S`` has passed. It never waits.
+        """
         if BROADCAST_TOPIC in self._asked or BROADCAST_TOPIC not in self.feeds:
             return
         waits = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
@@ -981,8 +987,8 @@ class RetainedReplays:
 class RetainedReplay:
     """Fetches a group's retained messages from one publisher for one agent, and holds back new messages meanwhile.
 
-    ``is_new`` means that the agent was not receiving the group before. For such an agent, the group's history extends
-    up to the publisher's first reply. All messages in that history are marked as retained, however they arrive.
+    ``is_new`` means that the agent was not receiving the group before. For such an agent, every message published
+    before the publisher's first reply is marked as retained, even if it arrives through the live subscription.
     """
 
     def __init__(
@@ -1083,14 +1089,14 @@ class RetainedReplay:
 
     @property
     def retained_until(self) -> int:
-        """Return the message number at which the group's history ends for this agent.
-
-        Messages with lower numbers are marked as retained, even if they arrive through the live subscription.
-        """
+        """The message number below which even live messages are marked as retained, since they predate the join."""
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Remove this replay from the feed once ``number``, the next message number, reaches ``retained_until``."""
+        """Remove this replay from the feed once ``number``, the next message number, reaches ``retained_until``.
+
+        Until then, live messages must pass through the replay, which marks them as retained.
+        """
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 
