@@ -188,7 +188,7 @@ class MinorityPartition(PeerError):
     """
 
     lacks_room: bool = False
-    """Whether the write failed because the store is out of space.
+    """Whether the Raft voters had no space for a large write, or etcd is full.
 
     Back off before retrying, because each retry delays other calls to the store.
     """

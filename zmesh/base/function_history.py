@@ -85,7 +85,8 @@ class SeriesRecorder:
     """Records statistics about one function's calls or job attempts on one node.
 
     ``record`` is on the hot path, so it usually just increments a histogram bucket. About once per second, it calls
-    ``_refresh`` for the slower work, such as sampling the queue's length.
+    ``_refresh`` for the slower work, such as starting a new minute or sampling the queue's length. The first change
+    after a read also calls ``_refresh``, so that the record gets a new revision number.
     """
 
     def __init__(self, key: SeriesKey, owner: HistoryRecorder) -> None:
@@ -217,8 +218,7 @@ class _MinuteTotal:
         self.durations: Counter[int] = Counter()
         self.errors = 0
         self.queue_peak = 0
-        # This is the last length of the job queue that was reported in this minute. Later minutes without data reuse
-        # it.
+        # Only jobs use this field: the last queue length reported in this minute. Later minutes without data reuse it.
         self.queue_last = 0
 
 

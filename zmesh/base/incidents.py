@@ -144,7 +144,7 @@ class IncidentKind(enum.StrEnum):
     AUDIT_RESTORED = "audit_restored"
     """The audit log can be written again after a failure."""
     AUDIT_CHANGED = "audit_changed"
-    """Entries in this node's audit log have changed since a peer countersigned them."""
+    """This node's audit log is corrupt, or its entries have changed since a peer countersigned them."""
     AUDIT_REWOUND = "audit_rewound"
     """A peer's audit log has lost entries that this node has countersigned."""
 
@@ -234,7 +234,7 @@ class IncidentKind(enum.StrEnum):
     WORKER_CRASH_LOOP = "worker_crash_loop"
     """A worker process of ``zmesh-node --workers`` keeps exiting."""
     WORKER_RESTART_FAILED = "worker_restart_failed"
-    """A new worker process failed to start during a rolling restart, so the old workers keep serving."""
+    """A new worker process failed to start during a restart or reload, so the old workers keep serving."""
 
     # Shared state
     STATE_NOT_STORED = "state_not_stored"
@@ -384,7 +384,7 @@ class IncidentLog:
         """Count an incident, and report it unless it is a repeat. Return whether it was reported.
 
         A repeat has the same kind and source as an earlier incident. ``always=True`` skips both the counting and the
-        check for repeats.
+        check for repeats, and is for callers that do their own deduplication.
         """
         if always:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))

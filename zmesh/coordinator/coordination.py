@@ -84,7 +84,7 @@ class Drainable(Protocol):
         """Accept new work again, after ``drain``."""
 
     def begin_shutdown(self, grace_s: float) -> None:
-        """Announce that the node will shut down within ``grace_s`` seconds. ``drain`` is called next."""
+        """Give running work up to ``grace_s`` to finish before the node shuts down. ``drain`` is called next."""
 
     async def leave(self, timeout_s: float) -> None:
         """Hand all remaining work over to other nodes, because this node is shutting down."""
@@ -281,14 +281,15 @@ class Coordination(Locks):
         ttl_s: float = TTL_S,
         idle_s: float = IDLE_S,
     ) -> KeyedAgents:
-        """Host or call virtual actors that handle bytes. For typed methods and state, use ``@zmesh.actor``.
+        """Host or call keyed agents, which handle bytes. For typed methods and state, use ``@zmesh.actor``.
 
             accounts = await network.coordinator.keyed("account", Account)
             await accounts.request("alice", b"pay 5")
 
-        A key's agent starts on demand, and never runs on two nodes at once. The agents are spread evenly, and move when
-        nodes join or leave; requests wait meanwhile. When an agent ends, its optional ``stop()`` method is called once,
-        and has ten seconds to finish. This also happens when the agent moves, or when its node loses its lease.
+        Each key, such as "alice", has its own agent (a virtual actor), which starts on demand and never runs on two
+        nodes at once. The agents are spread evenly, and move when nodes join or leave; requests wait meanwhile. When an
+        agent ends, its optional ``stop()`` method is called once, and has ten seconds to finish. This also happens when
+        the agent moves, or when its node loses its lease.
 
         Args:
             name: Identifies these agents in the whole mesh.
@@ -442,7 +443,7 @@ async def start_router(
 ) -> tuple[KeyRouter, Agent]:
     """Host keyed agents like ``Coordination.keyed``, but pass their requests to ``handler``.
 
-    Returns the router, and the agent that receives the requests.
+    Returns the router, and the agent that receives the requests. Raises the same errors as ``keyed``.
     """
     if name in coordination._keyed:
         raise UsageError(

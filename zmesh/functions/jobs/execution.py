@@ -196,7 +196,7 @@ class Execution(JobInvocation):
         return self._lifecycle.progressed_at
 
     def add_data_key(self, key: str) -> None:
-        """Register a store key as part of this job's data, so that the key is cleaned up with the job."""
+        """Register a store key that the journal did not write, so that the key is cleaned up with the job's data."""
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
@@ -579,7 +579,7 @@ class Execution(JobInvocation):
         await self._slot.wait_for_threads()
 
     async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
-        """Give the running steps up to ``grace_s`` to finish, and then requeue the job for another worker."""
+        """Give the running steps up to ``grace_s`` to finish, cancel those that remain, and requeue the job."""
         await self._slot.drain(grace_s)
         # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
         if waits_for_threads and self.has_threads:

@@ -24,8 +24,8 @@ OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
 # The dispatcher reports the queue as idle to its workers only if the queue has not changed for this long.
 ACTIVE_S: Final = 0.5
-# The dispatcher buffers new job offers while this many workers have unclaimed offers. An offer stays in the buffer for
-# at most ``MAX_BUFFER_S``.
+# While this many workers have been sent offers and have claimed none of them yet, the dispatcher buffers new offers,
+# for at most ``MAX_BUFFER_S``. A worker then gets several offers in one message, and is woken less often.
 MAX_CLAIMING_WORKERS: Final = 4
 MAX_BUFFER_S: Final = 0.25
 
@@ -77,7 +77,7 @@ class JobDispatcher:
         self._sessions: dict[str, _Session] = {}
         # These workers have a free slot. The first one gets the next offer.
         self._available = OrderedDict[_Session, None]()
-        # These workers get a message at the end of ``_dispatch``.
+        # These workers get a message at the end of the next ``_dispatch``. Those only in ``_buffered`` may wait longer.
         self._unsent: dict[_Session, None] = {}
         # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_claiming`` until one
         # of those offers is claimed or withdrawn.

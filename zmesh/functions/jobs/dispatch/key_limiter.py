@@ -68,7 +68,8 @@ class KeyLimiter:
     """Limits the number of active jobs that have the same concurrency key. Other jobs stay out of the ready queue.
 
     A job holds its key from the time a worker first claims the job until the job ends. The claim writes the key into
-    the job's record. The dispatcher counts the unfinished jobs with that key, so a key needs no explicit release.
+    the job's record. The dispatcher counts the unfinished jobs with that key, so releasing a key needs no separate
+    write that a crash could prevent.
 
     The dispatcher's count may be stale, so each claim also increments a counter in the store, the key's *gate*. If the
     dispatcher saw room for 3 more jobs, claims fail once the counter has grown by 3.
@@ -153,8 +154,8 @@ class KeyLimiter:
     def terms_of(self, job_id: str) -> tuple[str, int]:
         """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
 
-        The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments a counter in the
-        store, and succeeds only if the counter was below ``bound``. A bound of 0 disables the check.
+        The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments the key's gate (a
+        counter in the store), and succeeds only if the gate was below ``bound``. A bound of 0 disables the check.
         """
         key = self._held_keys.get(job_id) or self._keys[job_id][1]
         if not key or job_id in self._held_keys:
@@ -213,7 +214,10 @@ class KeyLimiter:
         return self._groups[key]
 
     def _refill(self, key: str) -> None:
-        """Admit as many of a key's waiting jobs as its limit allows, and remove the others from the ready queue."""
+        """Put a key's first waiting jobs into the ready queue, one for each free slot of the key.
+
+        A job that was admitted earlier, but is no longer among the first, leaves the ready queue and keeps waiting.
+        """
         group = self._groups[key]
         room = max(0, self._limit.jobs - len(group.holders))
         admitted = {job.job_id: job for job in group.waiting[:room]}

@@ -14,9 +14,9 @@ from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
 
-# Each job start makes a rate-limit permit unavailable for a cooldown period. At startup, a dispatcher may find a permit
-# whose timestamp says that the cooldown is over. The timestamp could come from a wrong clock, so the dispatcher repeats
-# the cooldown to be safe. This is the maximum length of that extra wait.
+# Each job start makes a rate-limit permit unavailable for a cooldown period. A new dispatcher computes the remaining
+# cooldown from the permit's timestamp, which could come from a wrong clock. To be safe, it waits at least this long, or
+# for the full cooldown if that is shorter.
 MAX_STARTUP_COOLDOWN_S: Final = 60.0
 
 
@@ -57,7 +57,10 @@ class RateLimiter:
         return bool(self._free)
 
     def reserve(self) -> tuple[int, int]:
-        """Reserve a free permit, and return its number and store revision. Call this only if ``has_permit`` is true."""
+        """Reserve a free permit, and return its number and store revision.
+
+        Call this only if ``has_permit`` is true, and call ``release`` when the job's offer ends.
+        """
         key = next(iter(self._free))
         del self._free[key]
         return int(key.removeprefix(self._store.keys.permit)), self._revisions[key]
@@ -116,7 +119,8 @@ def cooldowns_s(limit: StartRate) -> list[float]:
     """Split a rate limit into permits, and return the cooldown of each permit in seconds.
 
     For example, 120 starts per minute become two permits with a cooldown of one second each. No cooldown is shorter
-    than a second. Each use of a permit also waits for the store, and that delay would distort a short cooldown.
+    than a second, because each use of a permit also waits for a store write. With short cooldowns, that delay would
+    lower the rate noticeably.
     """
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)

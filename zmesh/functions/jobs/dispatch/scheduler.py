@@ -28,8 +28,8 @@ class Scheduler:
     """Spawns the jobs of a function's cron schedule. Each dispatcher has one scheduler.
 
     During a rolling deploy, workers can have different schedules. Each worker with a schedule registers in the store as
-    a *candidate*, and only the newest candidate's schedule applies. When no candidate is left, the schedule's stored
-    state is deleted.
+    a *candidate*, and only the newest candidate's schedule applies. If the schedule is removed from the code, its
+    stored state is deleted once no candidate is left.
 
     A run never starts twice, because one conditional transaction both spawns the job and records the run.
     """

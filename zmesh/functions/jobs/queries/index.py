@@ -49,7 +49,8 @@ _UNDECODABLE: Final = b"undecodable"
 # There is one such bucket per version of the job format. It holds unfinished jobs that older workers cannot run.
 _OF_FORMAT: Final = b"format %d"
 # This pattern finds the fields that affect a job's buckets. For speed, records without these fields are not decoded.
-# 0xA6 is MessagePack's prefix for a six-byte string. It keeps ``format`` from matching ``worker_format``.
+# Records are MessagePack, which writes the byte 0xA6 before a six-byte string such as the field name ``format``.
+# Without that byte, the pattern would also match the end of the field name ``worker_format``.
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 

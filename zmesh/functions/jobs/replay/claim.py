@@ -57,7 +57,7 @@ class Claim:
         self.job_id = job_id
         # The record may have changes that are not stored yet.
         self.record = record
-        # This is the fencing token: a write succeeds only if the job's key in the store still has this revision.
+        # This is the fencing token: a write succeeds only if the job's open key still has this revision.
         self.revision = revision
         # This becomes true once the worker has finished the job, released it, or lost it to another worker.
         self.is_settled = False
@@ -116,8 +116,8 @@ class Claim:
     async def write(self, *writes: Operation) -> bool:
         """Commit ``writes``, together with any change to the job's status.
 
-        Returns False without writing if the job is cancelled during the call. Raises ``CancelledError`` if this worker
-        has stopped running the job.
+        Returns False without writing if a new cancellation of the job reaches the store first. Raises
+        ``CancelledError`` if this worker has stopped running the job.
 
         The status is written by compare-and-swap, so that a delayed write cannot overwrite a newer status. Do not call
         this method concurrently, because the swaps would conflict.

@@ -99,6 +99,7 @@ class Driver:
         # This is true once the job's code has had enough loop iterations to react to the last outcome.
         self._is_settled = False
         # This is the deadline for the job's code to reproduce the next recorded event, on the event loop's clock.
+        # It is None until the driver has to wait.
         self._deadline: float | None = None
         # This is the position of the first recorded event that the job's code has failed to reproduce.
         self._departure = NEVER
@@ -236,14 +237,20 @@ class Driver:
         return True
 
     async def _settle(self) -> None:
-        """Yield to the event loop several times, so that the job's code can react to the delivered outcomes."""
+        """Yield to the event loop several times, so that the job's code can react to the delivered outcomes.
+
+        The number of iterations is fixed, because asyncio does not report when the loop is idle.
+        """
         if not self._is_settled:
             self._is_settled = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """Call ``_settle`` if the job awaits several operations or timers, because their order could then matter."""
+        """Call ``_settle`` if an outcome could race with another operation or, in a replay, with a timer or thread.
+
+        The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
+        """
         if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
@@ -316,7 +323,7 @@ class Driver:
         await self._settle_if_concurrent()
 
     def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
-        """Whether restarting the job now would make a running step start over from its beginning."""
+        """Whether restarting the job now would repeat a running step that has recorded no operations of its own."""
         others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
         steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
         return not all(self._journal.entries_of(step.scope_id) for step in steps)
@@ -414,8 +421,8 @@ class Driver:
     async def _wait_or_skip(self, event: ReplayEvent) -> bool:
         """Handle a recorded event that the job's code has not repeated yet.
 
-        This waits for the code, then tries an approximate match, and finally gives up on the event. Returns True if the
-        replay should skip the event.
+        This first waits for the code. It then looks for a waiting operation that resembles the recorded one, such as a
+        sleep of another duration. If there is none, it gives up. Returns True if the replay should skip the event.
         """
         if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
             return False
@@ -682,8 +689,9 @@ class Driver:
     ) -> CallOrigin | None:
         """Choose which of the current calls in ``origins`` repeats the call ``recorded`` from the job's history.
 
-        A call with the same arguments is preferred, even if another task makes it. The fallback is a call in
-        ``changed``, the calls whose arguments differ from the history. Returns None if no call matches.
+        A call with the same arguments is preferred, even if another task makes it, because tasks that share a queue may
+        take different items in each attempt. The fallback is a call in ``changed``, the calls whose arguments differ
+        from the history. Returns None if no call matches.
         """
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]

@@ -248,7 +248,8 @@ class _Rebuilder:
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing
-        # This is the rebuilt exception, or None until ``rebuild`` finishes.
+        # This is the rebuilt exception, or None until ``rebuild`` finishes. While it is None, using a placeholder does
+        # not block the job, because the job's code has not received the exception yet.
         self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:

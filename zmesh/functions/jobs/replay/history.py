@@ -24,8 +24,8 @@ MAX_LABEL_CHARS: Final = 100
 # ``Entry.data`` has this value if the job was cancelled, and then stopped waiting for the operation.
 BY_CANCEL: Final = b"cancelled"
 
-# A position in a history is (batch number, time in microseconds). A batch is a set of operation outcomes that are
-# stored and delivered together.
+# A position in a history is (number of the last turn, time in microseconds). A turn is a batch of operation outcomes
+# that are stored and delivered together.
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
@@ -109,7 +109,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def is_listed(self) -> bool:
-        """Whether ``Job.steps`` lists the entry. A sleep is listed once it begins; other operations need a result."""
+        """Whether ``Job.steps`` lists the entry. It lists started sleeps, and steps and questions with a result."""
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
@@ -141,9 +141,9 @@ decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def wrap_reference(write: Put, reference: bytes) -> bytes:
-    """Return the placeholder to store for ``write``, whose large value was split into chunks.
+    """Return the value to store for ``write``, whose large value was split into chunks.
 
-    The placeholder is normally just ``reference``, which points to the chunks. A history entry also keeps its
+    The stored value is normally just ``reference``, which points to the chunks. A history entry also keeps its
     ``JobStep`` there, so that the job's steps can be listed without reading any chunks.
     """
     if data_name(write.key).startswith((JOB_STEP, JOB_EVENT)):
@@ -412,7 +412,7 @@ class _Cuts:
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
 
     def after(self, position: Position) -> Position:
-        """Among the ranges that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""
+        """Among the cuts that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""
         return self._earliest[bisect_right(self._ends, position)]
 
 
@@ -428,7 +428,7 @@ class LegacyResults:
         # This is true once an entry has been added, even after all entries have been replayed.
         self.has_any = False
         self._by_key: dict[str, Entry] = {}
-        # This maps a step's name to the number of its results that await replay. Nested steps are not counted.
+        # This maps a step's title to the number of its results that await replay. Nested steps are not counted.
         self._titles: Counter[str] = Counter()
 
     def add(self, key: str, entry: Entry, revision: int) -> None:
