@@ -121,7 +121,7 @@ class OpenRequests:
             raise no_answer(route.to_agent, timeout_s) from None
 
     async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Await ``waiting`` with a timeout. Raises ``PeerLost`` if the outbox's peer is lost in the meantime."""
+        """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
         scope = asyncio.timeout(timeout_s)
         self._waiting[scope] = outbox
         try:
@@ -335,7 +335,7 @@ class FollowedRequest:
     ) -> None:
         """Track a request that times out at the time ``until``, or when nothing arrives for ``idle_s`` seconds."""
         self.until = until
-        # The caller's original timeout is kept for error messages.
+        # The caller's original timeout is kept for error messages. It is None if the caller has set no timeout.
         self.timeout_s = timeout_s
         self.idle_s = idle_s
         self.on_progress = on_progress
@@ -390,7 +390,8 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     Every timeout in the range ``(min_s, max_s]`` rounds to the same TTL. Rounding adds at most a sixteenth. If the
     timeout is too long for the wire format, the TTL is 0, which means no limit.
 
-    Requests can share a cached route or a batch only if their TTLs are equal. Rounding makes equal TTLs more common.
+    Requests can share a cached route or a record group only if their TTLs are equal. Without rounding, each request
+    that inherits a handler's deadline would have a different TTL.
     """
     # Cap the timeout first, because ``ceil`` overflows on infinity.
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)

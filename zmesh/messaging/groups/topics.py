@@ -392,6 +392,8 @@ class PublishedTopic(SendQueue):
         """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
 
         Returns False if the frame must still be sent or delivered locally. The caller must then call ``end_tick``.
+
+        The fast path matters to programs with many topics, such as one per sensor, where each frame has one message.
         """
         record_groups = self._record_groups
         machine = self.machine
@@ -714,7 +716,9 @@ class PublishedTopic(SendQueue):
     def _credit(self) -> int:
         """The number of bytes that flow control allows to be sent now.
 
-        The result can be negative, because urgent messages are allowed to exceed the flow control window.
+        Urgent messages may exceed a full window by a limited allowance. A result of -1024 means that 1024 urgent bytes
+        were sent beyond the window. Ordinary messages never make the result negative, so they cannot use up the
+        allowance.
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
@@ -735,7 +739,7 @@ class PublishedTopic(SendQueue):
         return number < self.machine.next_record and number < self.acked
 
     async def acknowledged(self, number: int) -> None:
-        """Wait until the subscribers acknowledge message ``number``. Do not wait for stalled or departed ones."""
+        """Wait until the subscribers acknowledge message ``number``. Lagging and departed subscribers are ignored."""
         if self.is_acknowledged(number):
             return
         self.check_open()

@@ -51,7 +51,7 @@ class UnicastChannel:
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
         # This keeps the last large payload from each node, until the header that describes it arrives.
         self._bodies: dict[str, bytes] = {}
-        # This maps each peer to the largest body that it accepts, in bytes. Older zmesh versions have the limit 0.
+        # This maps each peer to the largest body that it accepts, in bytes. Older versions accept none, and map to 0.
         self.limits: dict[str, int] = {}
         # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
         self.taking_repairs: dict[str, None] = {}
@@ -136,7 +136,8 @@ class LargeMessages:
         self._links = links
         self._unicast = unicast
         self._away = away
-        # This maps (node, topic) to ``{frame id: size}`` for the unacknowledged frames. The frame id is:
+        # This maps (node, topic) to ``{frame id: size}`` for the unacknowledged frames. The frame id serves to detect
+        # duplicates, and is one of these:
         # - the first message number, for a published frame
         # - a negative number, for a page of retained messages
         # - the leading bytes, for a retransmission
@@ -150,7 +151,7 @@ class LargeMessages:
             self._start(node_id, topic, frame.first, frame)
 
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
-        """Retransmit ``data``, which is a published frame or a batch of retained messages.
+        """Retransmit ``data``, which is a published frame or a page of retained messages.
 
         If the link has room, the data goes into the link's next frame. Otherwise a background task sends the data under
         flow control, so that a burst of retransmissions cannot flood a slow link.

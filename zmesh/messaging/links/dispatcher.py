@@ -252,7 +252,10 @@ class RecordDispatcher:
             callback(outbox.origin.node_id, error, None)
 
     def peer_forgot(self, outbox: Outbox, below: int) -> None:
-        """Fail the requests with a record number less than ``below``, because the peer has closed their session."""
+        """Fail the requests with a record number less than ``below``.
+
+        The peer has closed the session in which it received those requests, so it will never reply to them.
+        """
         reason = (
             f"node {outbox.origin.node_id} closed its session with this node after a long disconnection; the request "
             "may or may not have been processed"

@@ -20,12 +20,14 @@ from zmesh.transport.interfaces import Transport
 
 HIGH: Final = int(MessagePriority.HIGH)
 # This is the target size of a frame that carries several large payloads. Copying payloads into one frame is cheaper
-# than sending a frame for each. The frames in flight must still fit into the shared-memory transport's buffers.
+# than sending a frame for each. Keep the size small enough that the shared-memory transport's buffers can hold as many
+# such frames as the default credit window allows in flight.
 BURST_FRAME_BYTES: Final = 640 * 1024
 # During a burst, large payloads up to this size share a frame instead of being sent one by one. A burst begins after
 # ``BURST_AFTER`` large payloads that are at most ``BURST_GAP_S`` apart.
 BUNDLED_BYTES: Final = 512 * 1024
-# This is the hard size limit of a shared frame. A frame that is almost full can still take one more payload.
+# This is the hard size limit of a *bundle*: the large payloads that share a frame. A bundle that is just below
+# ``BURST_FRAME_BYTES`` can still take one more payload.
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
 # This replaces ``BURST_FRAME_BYTES`` if the peer is on this machine. Larger frames are faster through shared memory,
 # but bring no gain over an encrypted connection.
@@ -144,7 +146,7 @@ class LargePayloadSender:
         ):
             if self._next_bundled != self._outbox.next_record or not self.bundle:
                 if self._outbox.record_groups:
-                    # Bundled payloads must come first in their frame, so flush the records that are already queued.
+                    # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
                     self._outbox.flush()
                 self._next_bundled = self._outbox.next_record
                 self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)

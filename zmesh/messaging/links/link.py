@@ -73,8 +73,9 @@ BURST_RECORD_BYTES: Final = 512
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
 # buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
 MAX_PINNED_BUNDLES: Final = 3
-# A *repair* is a published frame that is resent to a subscriber that missed it. A new link queues up to this many
-# repairs while it connects. Without the queue, a wildcard subscriber could miss the first messages of a new topic.
+# A *repair* is a published frame that is resent to a subscriber that missed it. Repairs are normally dropped if there
+# is no connection, but a new link queues up to this many until it first connects. Without the queue, a wildcard
+# subscriber could miss the first messages of a new topic.
 MAX_EARLY_REPAIRS: Final = 16
 # Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
 # delay usually lets the acknowledgement piggyback on the next outgoing frame.
@@ -483,7 +484,7 @@ class Link(FrameOutbox):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
-        """Process a frame from the peer. If handlers reply without suspending, send their replies too.
+        """Process a frame, which must belong to the peer's current session. Send the handlers' immediate replies.
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
@@ -544,8 +545,9 @@ class Link(FrameOutbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        # A frame without records lists the optional formats that the peer accepts. Use the list only if the frame names
-        # our current session. Any other frame could be stale: the peer may since have been downgraded.
+        # A frame without records announces which optional formats the peer accepts. Use those formats only once the
+        # peer knows this link's session. Until then, the peer could restart as an older version, accept the session,
+        # and get frames that it cannot read.
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             if (frame.bundle is not None) != self._large.peer_takes_bundles:
@@ -600,8 +602,8 @@ class Link(FrameOutbox):
             # could mistake a late reply for the reply to a new request.
             self._dispatcher.mailboxes.handlers.requester_lost(self)
         self.inbound = InboundSession(remote_session, self._table, self.node_id)
-        # A node's session counter starts at its incarnation number. Both numbers therefore grow with each restart, and
-        # either one can distinguish the peer's current process from earlier ones.
+        # A node's session counter starts at its incarnation number. So the session number can stand in for the peer's
+        # incarnation: both are greater than the incarnations of the peer's earlier processes.
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._begin_peer_session()
         if was_given_up:
@@ -789,7 +791,8 @@ class Link(FrameOutbox):
 def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup]]:
     """Yield ``(first_record_number, record_group)`` for each record group that the peer has not acknowledged.
 
-    For a chunked message, only the last chunk is yielded, because that chunk's number identifies the message.
+    Each chunk of a large message is a record group of its own. Only the last chunk's group is yielded, because its
+    record number identifies the message.
     """
     number = link.sending.acked
     for frame in link.sending.held:

@@ -74,8 +74,8 @@ class LinkTable:
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
         # ``on_renewed`` is called when a session is replaced although neither node has restarted. Messages of the old
-        # session may have been lost, so the callbacks must resynchronize with the peer. They run before any record of
-        # the new session is read.
+        # session may have been lost, and each node has dropped its state for the other, so the callbacks must
+        # resynchronize with the peer. They run before any record of the new session is read.
         self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []
         self.on_disconnected: list[Callable[[str], None]] = []
@@ -103,7 +103,8 @@ class LinkTable:
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
         # Session numbers must increase, even across restarts. So this counter starts at the node's incarnation, which
-        # grows with each restart.
+        # is based on the process's start time. If each session took the current time instead, and the clock were then
+        # set back, the next process could start with a lower number.
         self._last_session += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
@@ -354,7 +355,8 @@ class LinkTable:
         - The session holds a partly received message, which can occupy 64 MiB.
         - The peer has received an acknowledgement, so it can no longer resend the session from the start.
 
-        If that peer returns, this node rejects its frames, and the peer's agents get ``PeerLost``.
+        If the peer of a forgotten session returns, this node rejects its frames, and the peer's agents get
+        ``PeerLost``.
         """
         inbound = self._closed_sessions.get(node_id)
         if inbound is None:

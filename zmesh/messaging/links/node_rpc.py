@@ -78,7 +78,7 @@ class NodeRpc:
         self._links = plane.links
         self._registry = registry
         self._tickets = count(1)
-        # These calls are waiting for a reply. Each key is (id of the called node, reply type, request id).
+        # These calls are waiting for a reply. Each key is (id of the called node, reply type, ticket).
         self.pending: dict[tuple[str, type, int], _PendingCall] = {}
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
@@ -95,7 +95,7 @@ class NodeRpc:
     async def call(self, node_id: str, make_request: Callable[[int], ControlMessage], reply_type: type[R]) -> R:
         """Send a request to a node, and return the reply.
 
-        ``make_request`` takes a request id, and builds the request. Raises ``PeerLost`` if the session ends.
+        ``make_request`` takes the call's ticket, and builds the request. Raises ``PeerLost`` if the session ends.
         """
         return await self._call(node_id, make_request, reply_type, None)
 

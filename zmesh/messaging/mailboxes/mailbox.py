@@ -61,8 +61,8 @@ DEFAULT_LIMIT: Final = 10_000
 # per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, the
-# node waits this long for the sender to appear. That normally takes up to 1 s, or 3 s in a large mesh.
+# After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
+# check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
 RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
@@ -117,7 +117,7 @@ class Mailbox:
         self.drops = limits.overflow is not Overflow.BLOCK
         # While a handler is suspended, the size of its message is normally counted in the node-wide ``_in_flight``.
         # There are two exceptions:
-        # - ``_held_credit_bytes`` counts messages from peers that did not fit into ``_in_flight``.
+        # - ``_held_credit_bytes`` counts messages from peers that keep their credit because ``_in_flight`` is full.
         # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
@@ -328,7 +328,8 @@ class Mailbox:
 
         All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
         agent. So the credit is released early, provided that the message fits into the ``_in_flight`` buffer.
-        Otherwise, the credit is released when the handler ends.
+        Otherwise, the credit is released when the handler ends, and the agent stops starting handlers once it holds its
+        share of the link's credit.
         """
         handlers = self._handlers
         if work.message._stream_state is None:
@@ -658,7 +659,7 @@ class Mailbox:
     # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark a peer's waiting requests as cancelled. ``numbers`` holds their record numbers."""
+        """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -668,7 +669,7 @@ class Mailbox:
             self.failures.given_up(message._deadline)
 
     def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
-        """Return the ``StreamState`` of request ``number``, or None if the request is not waiting in this mailbox."""
+        """Return the ``StreamState`` of request ``number`` if it is queued, or read but not answered, else None."""
         for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
             if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 return batch.stream_state_of(number)
@@ -714,7 +715,8 @@ class Mailbox:
 class RunningHandlers:
     """Tracks the suspended handlers of a node, so that they can be looked up and cancelled.
 
-    A handler that returns without suspending is never listed here, and costs nothing.
+    A handler that returns without suspending is never listed here, and costs nothing. If a requester cancels a request
+    or asks for keepalives before the handler starts, the request's ``Batch`` records that instead.
     """
 
     def __init__(

@@ -429,7 +429,7 @@ class RequestPlan:
         return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
-        """Send the request to one more agent. Call this when the acknowledgements of all attempts are overdue."""
+        """Ask one more agent, because the acknowledgements of all open attempts are late. Those attempts continue."""
         if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
         self._is_exhausted = False

@@ -17,7 +17,8 @@ from msgspec import Struct
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
 # The congestion window aims for a queueing delay of two round trips, clamped to this range. A short queue keeps the
-# network busy while a process is preempted. A long queue would delay urgent messages.
+# network busy while a process is preempted. A long queue would delay urgent messages. With a target of two round trips,
+# this window grows faster than TCP's own window, and so does not hold back TCP's slow start.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 # Sending this many bytes takes a quarter of a second at 2 Mbit/s.
@@ -80,7 +81,7 @@ class CongestionWindow:
     path the window soon exceeds the receiver's credit, and has no effect.
 
     Queueing delay is measured one way, with the peer's timestamps, as in LEDBAT (RFC 6817). Round-trip times alone
-    would not show which direction is congested.
+    would not show which direction is congested, and a burst of delayed acknowledgements would look like a fast path.
 
     If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders that
     still have credit. This does not apply to a path that is known to be slow, where late acknowledgements are normal.
@@ -127,7 +128,8 @@ class CongestionWindow:
         self._draining_since = inf
         # This is the minimum one-way delay to the peer. It includes the offset between the two nodes' clocks.
         self._one_way_base_s = inf
-        # This is the smallest number of bytes that were in flight during any measurement.
+        # This is the smallest number of bytes that were in flight during any measurement. The minimum delays above
+        # already include the time to transmit these bytes, so the bandwidth estimate subtracts them.
         self._base_bytes = MAX_NUMBER
 
     def _restart(self) -> None:

@@ -75,7 +75,7 @@ class SentSpan(NamedTuple):
 class SendDurableBatch(Struct, frozen=True):
     """An effect: send these ranges of messages to the node, in order.
 
-    For each range, ``afters`` has the number of the preceding message, which lets the receiver detect gaps.
+    For each span, ``afters`` has the number of the preceding message, which lets the receiver detect gaps.
     """
 
     node_id: str
@@ -101,7 +101,7 @@ SenderEffect = SendDurableBatch | ForgetMessages
 
 
 class SequenceKey(NamedTuple):
-    """Identifies a *sequence*: the ordered stream of messages from one sender to one agent, at one priority."""
+    """Identifies a *sequence*: the ordered stream of messages from one journal to one agent, at one priority."""
 
     # This is the id of the sender's journal.
     journal_id: bytes
@@ -186,14 +186,15 @@ class Gap(Struct, frozen=True):
 class DeliverSpan(Struct, frozen=True):
     """An effect: pass these messages to their agent's handler, one after the other.
 
-    If the handler suspends, the caller must deliver no more of these messages, and must report the progress to
+    If the handler suspends, the driver must deliver no more of these messages, and must report the progress to
     ``DurableReceiver.handled``.
 
-    If ``must_count_first`` is true, the caller must commit the attempt count to the journal before the handler starts.
+    If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
     This keeps a message that crashes its process from being retried forever.
 
-    The caller must also delete handled messages from the journal before ``COUNTED_AT_START`` of them pile up. After a
-    crash, only that many of a sequence's oldest messages are suspected, so the real cause could otherwise be missed.
+    First attempts usually skip that commit. Instead, a restarted node sets ``must_count_first`` for the oldest
+    ``COUNTED_AT_START`` messages of each sequence. The message that caused a crash must be among them, so the driver
+    must commit the deletion of handled messages before that many pile up.
     """
 
     span: ReceivedSpan
@@ -287,7 +288,7 @@ class OutboundSequence:
         self.out: deque[OutboxEntry] = deque()
         # This is the number of messages in ``out``.
         self.out_count = 0
-        # This counts the message ranges in ``waiting`` that have expired and are not removed yet.
+        # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
         # This is the highest message number so far.
         self.newest = 0
@@ -310,7 +311,7 @@ class OutboundSequence:
         return bool(waiting)
 
     def drop(self, slack: int) -> None:
-        """Count a waiting message range as expired, and compact the queue once half of the queue has expired."""
+        """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
         self.gone += 1
         if self.gone > slack and self.gone * 2 > len(self.waiting):
             self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
@@ -451,7 +452,7 @@ class DurableSender:
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
         self._serial = 0
-        # This counts the unfinished message ranges with an expiry time, to decide when to compact ``expiries``.
+        # This counts the unfinished spans with an expiry time, to decide when to compact ``expiries``.
         self._expiring = 0
 
     # -- inputs --------------------------------------------------------------------------------------------------------
@@ -471,7 +472,7 @@ class DurableSender:
     def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Queue messages for sending, once they are committed to the journal.
 
-        Each item of ``spans`` is (message range, payload size, expiry time). The ranges must be in ascending order.
+        Each item of ``spans`` is (span, payload size, expiry time). The spans must be in ascending order.
         """
         touched: dict[OutboundSequence, None] = {}
         for span, size, expires_at in spans:
@@ -509,11 +510,11 @@ class DurableSender:
 
     @property
     def agents(self) -> KeysView[int]:
-        """The ids of the destination agents. The caller must report each agent's node with ``set_location``."""
+        """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
         return self._of_agent.keys()
 
     def forget_idle(self) -> None:
-        """Stop tracking the agents and nodes that have no pending messages."""
+        """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
         for agent, sequences in list(self._of_agent.items()):
             if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
                 del self._of_agent[agent]
@@ -586,12 +587,12 @@ class DurableSender:
         return (*_forget(self._take_back(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
-        """Yield the unacknowledged message ranges for an agent and priority, in order."""
+        """Yield the unacknowledged spans for an agent and priority, in order."""
         if (sequence := self.sequences.get((to_agent, priority))) is not None:
             yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
 
     def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
-        """Return the highest message number sent to an agent at this priority.
+        """Return the highest message number that may have been sent to an agent at this priority.
 
         Returns None if sending is paused, or if the latest messages did not go to ``node_id``.
         """
@@ -641,7 +642,7 @@ class DurableSender:
 
     @property
     def waiting(self) -> int:
-        """The number of message ranges that are waiting to be sent."""
+        """The number of spans that are waiting to be sent."""
         return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
 
     def out_bytes(self, node_id: str) -> int:
@@ -659,7 +660,7 @@ class DurableSender:
         return sequence
 
     def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
-        """Return the sequence that a node's acknowledgement or gap report refers to. None means: ignore the reply."""
+        """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
         sequence = self.sequences.get((to_agent, priority))
         if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
             self.stray_answers += 1
@@ -672,7 +673,7 @@ class DurableSender:
         return sequence
 
     def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
-        """Finish the message ranges that the node has acknowledged, and append them to ``spans``."""
+        """Finish the spans that the node has acknowledged, and append them to ``spans``."""
         out = sequence.out
         node = sequence.node
         while out and out[0].span.last <= last:
@@ -695,7 +696,7 @@ class DurableSender:
                 spans.append(entry.span)
 
     def _take_back(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
-        """Requeue the sequence's unacknowledged message ranges. Expired ranges are dropped and returned."""
+        """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
         expired = []
         node = sequence.node
         while sequence.out:
@@ -792,7 +793,7 @@ class PendingSpan:
 
 
 class InboundSequence:
-    """The receiver's state for one sequence: an ordered stream of messages with the same sender, agent and priority."""
+    """The receiver's state for one sequence: the ordered messages from one journal to one agent, at one priority."""
 
     __slots__ = (
         "accepted",
@@ -818,18 +819,18 @@ class InboundSequence:
         # This is the agent's round-robin queue. The sequence joins the queue when there are messages to deliver.
         self.queue = agent.queue_of(key.priority)
         # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
-        # whether committed or not. ``in_flight`` has the last number of each range that is still being committed.
+        # whether committed or not. ``in_flight`` has the last number of each span that is still being committed.
         self.last = last
         self.accepted = last
         self.in_flight: deque[int] = deque()
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
-        # Messages that arrive after a gap are rejected. The most recently rejected range began at this number.
+        # Messages that arrive after a gap are rejected. The most recently rejected span began at this number.
         self.gap_at = 0
         # When a commit fails, ``last`` is saved here. If ``last`` is still the same after ``UNDO_WAIT_S`` seconds, the
         # receiver asks the sender to resend the uncommitted messages.
         self.undone_at = -1
         self.waiting: deque[PendingSpan] = deque()
-        # This counts the message ranges in ``waiting`` that have expired and are not removed yet.
+        # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
         # These are the messages that the handler is working on.
         self.out: PendingSpan | None = None
@@ -838,7 +839,7 @@ class InboundSequence:
         # ``keep_assigned`` cannot delete messages while the handler has them. It saves its arguments here, so that the
         # deletion can be done when the handler finishes.
         self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
-        # Delivery is paused until this time, because the sender may have moved the waiting messages to another agent.
+        # Delivery is paused until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
     def head(self) -> PendingSpan | None:
@@ -849,7 +850,7 @@ class InboundSequence:
         return waiting[0] if waiting else None
 
     def drop(self, pending: PendingSpan) -> None:
-        """Count a waiting message range as expired, and compact the queue once half of the queue has expired."""
+        """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
         self.gone += 1
         if self.waiting and self.waiting[0] is pending:
             self.retry_at = None
@@ -919,11 +920,12 @@ COUNTED_AT_START: Final = 4096
 class DurableReceiver:
     """The state machine that receives durable messages. It drops duplicates, and schedules deliveries and retries.
 
-    Its methods return effects, which the caller must carry out in order.
+    Its methods return effects, which the driver must carry out in order.
 
-    A *sequence* is the stream of messages from one sender to one agent, at one priority. The caller checks arriving
-    messages with ``first_new``, and commits the new ones to the journal. Only committed messages are acknowledged and
-    delivered. The caller must commit a sequence's messages in order, and stop at the first commit that fails.
+    A *sequence* is the stream of messages from one sender's journal to one agent, at one priority. The driver checks
+    arriving messages with ``first_new``, and commits the new ones to the journal. After that check, another copy counts
+    as a duplicate, but only committed messages are acknowledged and delivered. The driver must commit a sequence's
+    messages in order, and stop at the first commit that fails.
 
     Messages are also handled in order. A message waits until every earlier message of its sequence has succeeded or
     failed permanently. A retry does not delay other sequences.
@@ -975,7 +977,7 @@ class DurableReceiver:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A message with no attempts left becomes a dead letter. Postpone that if the sender may have moved the
+            # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
             # message to another node, because both nodes could then create a dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
@@ -994,7 +996,7 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
-        """Return up to ``limit`` message ranges from the front of a sequence's delivery queue."""
+        """Return up to ``limit`` spans from the front of a sequence's delivery queue."""
         return [pending.span for pending in islice(self.sequences[sequence].waiting, limit) if not pending.is_gone]
 
     def accepted(self, sequence: SequenceKey) -> int:
@@ -1011,16 +1013,16 @@ class DurableReceiver:
         """Check the incoming messages ``first`` to ``last``, and return the number of the first new message.
 
         Returns ``last + 1`` if all are duplicates. ``after`` is the number of the preceding message. If that message is
-        missing, the result is None, and the caller must store nothing.
+        missing, the result is None, and the driver must store nothing.
 
-        The caller commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
+        The driver commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
         """
         state = self.sequences.get(sequence)
         checked = state.accepted if state is not None else 0
         if first > checked and after > checked:
             self.gaps += 1
             if state is not None:
-                # If ``first`` has not advanced since the last rejected range, the sender has started over without
+                # If ``first`` has not advanced since the last rejected span, the sender has started over without
                 # filling the gap. The gap report was probably lost, so allow another report.
                 if first <= state.gap_at:
                     state.is_gap_reported = False
@@ -1041,7 +1043,7 @@ class DurableReceiver:
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
         """Return the acknowledgements and gap reports for a received batch. Call this after committing the batch.
 
-        ``checked`` has a pair (sequence, result of ``first_new``) for each message range in the batch.
+        ``checked`` has a pair (sequence, result of ``first_new``) for each span in the batch.
         """
         acked: dict[SequenceKey, None] = {}
         gaps: dict[SequenceKey, None] = {}
@@ -1074,7 +1076,7 @@ class DurableReceiver:
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
         """Forget ``spans``, because committing them to the journal has failed.
 
-        The caller must also discard any later messages of the same sequences. After ``UNDO_WAIT_S`` seconds,
+        The driver must also discard any later messages of the same sequences. After ``UNDO_WAIT_S`` seconds,
         ``handle_timeout`` asks the senders to resend the messages.
         """
         for span in spans:
@@ -1131,7 +1133,7 @@ class DurableReceiver:
         return self.settle(now, effects)
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-        """Skip ``span``, whose messages are corrupt or otherwise undeliverable, and deliver the messages after it."""
+        """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
         sequence, pending = self._delivered(span)
         self._end(pending)
         self._take_back(sequence)
@@ -1185,14 +1187,14 @@ class DurableReceiver:
         left: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> tuple[ReceiverEffect, ...]:
-        """Delete the messages that the sender has moved to other agents, and resume delivering the rest.
+        """Delete the messages that the sender has reassigned to other agents, and resume delivering the rest.
 
         A running handler is not interrupted.
 
         Args:
             last: Messages with a higher number are kept.
             left: The ranges of message numbers that still belong to this agent. These messages are kept.
-            is_covered: Returns whether the sender tracks a span. Untracked spans are kept.
+            is_covered: Returns whether the sender tracks a span. Untracked spans were not reassigned, and are kept.
         """
         state = self.sequences.get(sequence)
         if state is None:
@@ -1212,7 +1214,7 @@ class DurableReceiver:
             yield from (pending.span for pending in state.waiting if not pending.is_gone)
 
     def unended_spans(self, sequence: SequenceKey) -> list[ReceivedSpan]:
-        """Return the message range that is being handled, if any, followed by the ranges that wait for delivery."""
+        """Return the span that is being handled, if any, followed by the spans that wait for delivery."""
         state = self.sequences.get(sequence)
         spans = list(self.waiting_spans(sequence))
         if state is not None and state.out is not None:
@@ -1256,7 +1258,7 @@ class DurableReceiver:
     def give_away(
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
-        """Delete ``spans``, which this node has handed to other agents. Then resume delivering the other messages."""
+        """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
         state = self.sequences[sequence]
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
@@ -1395,14 +1397,15 @@ class DurableReceiver:
             pending.is_out = True
             pending.attempts += 1
             may_begin = pending.may_begin
-            # Reset the flag: the need to record the attempt first applies only to this delivery.
+            # Only this delivery may have to wait until its attempt is committed. Set ``may_begin``, so that the rest of
+            # the span does not wait again if it is requeued.
             pending.may_begin = True
             yield DeliverSpan(pending.span, pending.attempts, must_count_first=not may_begin)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
-        """Try to start delivering a message that is suspected of crashing a process. Return False if it must wait.
+        """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait.
 
-        A suspect message gets its last attempt alone, so that it is not blamed for another message's crash.
+        A candidate gets its last attempt alone, so that it is not blamed for another message's crash.
         """
         is_last = 0 < pending.attempts == self._attempts - 1
         # ``has_last`` is true if another message in ``_candidates`` is on its last attempt. Checking the first entry is
