@@ -76,7 +76,7 @@ class CallBackend(Protocol):
     async def spawn(self, job_id: str | None, payload: bytes, as_step: Callable[[], Step], /) -> tuple[str, bool]:
         """Start a job, and return ``(job_id, is_new)``.
 
-        If the caller is itself a job, ``as_step()`` returns the step that identifies this call in the caller's history.
+        When one job spawns another, ``as_step()`` returns the step that identifies the spawn in the parent's history.
         """
 
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend: ...
@@ -322,7 +322,7 @@ async def retry_in_job(
 ) -> R:
     """Retry a remote call that has failed with ``error``, until a worker is available.
 
-    Only calls made by a job are retried. For other callers, ``error`` is re-raised.
+    Only a job's calls are retried, and only for an outage, such as a missing worker. Otherwise, ``error`` is re-raised.
     """
     job = RUNNING_JOB.get()
     if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):

@@ -171,7 +171,7 @@ class FunctionServer:
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
         """Start a call in a thread, without creating an asyncio task. Use this only if ``can_defer`` is true.
 
-        ``on_done`` is called when the returned ``DeferredReply`` is ready.
+        ``on_done`` is called when the returned ``DeferredReply`` is ready. ``perf/functions.py`` measures the speedup.
         """
         message = work.message
         payload = message.payload

@@ -47,7 +47,7 @@ JOBS_TIMEOUT_S: Final = 2.0
 # Job metrics are exported for at most this many functions.
 MAX_FUNCTIONS: Final = 200
 # This maps a prefix of counter names to (metric name, label name, help text). For example, the counter
-# ``lost_too_large`` is exported as ``zmesh_messages_lost`` with the label ``cause="too_large"``.
+# ``lost_too_large`` is exported as ``zmesh_messages_lost_total`` with the label ``cause="too_large"``.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
@@ -79,7 +79,7 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
     IncidentKind.AUDIT_FAILED: "not_written",
     IncidentKind.AUDIT_REWOUND: "damaged_elsewhere",
 }
-# A machine's certificate appears in the metrics only if it expires within this time.
+# The metrics list only machines whose certificates expire within this time, and at most ``MAX_EXPIRING`` of them.
 EXPIRING_MS: Final = 60 * 86_400_000
 MAX_EXPIRING: Final = 20
 # The list of expiring certificates is cached for this long. Building the list costs one signature check per machine.

@@ -34,7 +34,7 @@ RECLAIM_INTERVAL_S: Final = 60.0
 RECLAIM_TO_RATIO: Final = 0.7
 # Finished jobs are kept for at least this long, so that callers can read their results even from a full store.
 RECLAIM_AFTER_MS: Final = 5 * 60 * 1000
-# Deletion stops when finished jobs use only 1/16 of the store's size limit. Deleting more would free too little space.
+# Even in a full store, finished jobs may use 1/16 of its size limit. Deleting those would free too little space.
 KEPT_DIVISOR: Final = 16
 # Pruning reads the list of all finished jobs, which is expensive. So it runs only after this many more jobs have
 # finished, or when the newly finished jobs add up to 1/16 of the size limit.

@@ -102,7 +102,7 @@ WORKER_CHECK_INTERVAL_S: Final = 2.0
 # A new worker has this long to register in the Raft store before it counts as missing. Registering can be slow, because
 # the worker may have to create the store first.
 REGISTRATION_S: Final = 10.0
-# ``JobStore.answer`` sends input to a job, and then waits this long for the job's worker to validate the input.
+# ``JobStore.answer`` stores the answer to a job's question, and then waits this long for the worker to validate it.
 VALIDATION_TIMEOUT_S: Final = 2.0
 # This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
 TRACEBACK_TIMEOUT_S: Final = 2.0
@@ -390,7 +390,10 @@ class JobStore(ABC):
         """
 
     async def count_free_bytes(self) -> int:
-        """Read the job queue's size from the store, and return the number of free bytes."""
+        """Read the job queue's size from the store, and return the number of free bytes.
+
+        Later ``JobIndex`` queries see all jobs that were counted here.
+        """
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
         counters = page_at(done, 0).items
         self._update_backlog(counters)
@@ -539,7 +542,7 @@ class JobStore(ABC):
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
         # Since storage format 5, workers copy a job's most recent steps to ``JOB_RECENT``. Reading those copies is
-        # cheaper than reading all steps.
+        # cheaper than reading all steps. Older workers do not update the copies, and so leave them stale.
         if record.worker_format >= FORMAT_5:
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
@@ -610,7 +613,7 @@ class JobStore(ABC):
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
-        """Yield a job's current state, and then yield it again after each change.
+        """Yield a job's current state, and then yield it again whenever it may have changed.
 
         The state is also yielded when the function loses its last worker or gains its first. A slow consumer skips to
         the latest state. An outage of the store does not end the iteration.
@@ -786,7 +789,7 @@ class JobStore(ABC):
                         )
 
     async def answer_early(self, job_id: str, data: bytes, question_id: str) -> None:
-        """Answer a job's request for input, even if the job has not made that request yet."""
+        """Answer a job's question, even if the job has not asked it yet."""
         while True:
             record, status = await self.read(job_id)
             if record.has_ended or record.question_id == question_id:
@@ -818,9 +821,9 @@ class JobStore(ABC):
                 )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
-        """Whether the job's worker has rejected the input that a caller stored at ``answer_key``.
+        """Whether the job's worker has rejected the answer that a caller stored at ``answer_key``.
 
-        The input was rejected if the key has been deleted but the job is still waiting for that input.
+        The answer was rejected if the key has been deleted but the job is still asking the same question.
         """
         reads = Get(self.keys.status + job_id), Get(answer_key)
         done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
@@ -834,7 +837,8 @@ class JobStore(ABC):
 
         Set ``with_parent`` if the job is being cancelled because its parent job has ended.
 
-        If a worker is running the job, the store rejects that worker's further writes for the job.
+        If a worker is running the job, its next conditional write fails, because the job's key in the queue has
+        changed. The job may still run steps to clean up.
         """
         open_key = self.keys.open + job_id
         while True:

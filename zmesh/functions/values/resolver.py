@@ -358,7 +358,7 @@ def _scalar(scalar: Scalar) -> Type:
 
 
 def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
-    """Set or clear the ``STRICT`` trait on every bool, int, float and str within the type ``kind``.
+    """Set or clear the ``STRICT`` trait on the bool, int, float and str types in ``kind``.
 
     A strict value must not be coerced, for example from "1" to 1. zmesh enforces this itself, because it runs pydantic
     in lax mode for MessagePack data.

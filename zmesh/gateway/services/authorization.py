@@ -71,7 +71,7 @@ class ClientRights:
 
     Three methods check an action:
 
-    - ``may`` returns True or False.
+    - ``may`` returns True or False and records nothing, so use it to filter lists.
     - ``decide`` raises ``Refused`` if the action is forbidden, and records the refusal.
     - ``check`` calls ``decide`` now, and again whenever the rights change during the current request.
 

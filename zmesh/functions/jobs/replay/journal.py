@@ -30,7 +30,7 @@ from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
 # A job can record at most this many steps, because a worker reads them all to resume the job. Each sleep counts as a
-# step, and so does each wait for outside input.
+# step, and so does each question (a wait for a user's input).
 MAX_STEPS: Final = 10_000
 # The size of a job's history is limited, because a worker holds it in memory to replay it.
 MAX_DATA_BYTES: Final = 256 * KIB * KIB
@@ -42,9 +42,10 @@ BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 BATCH_BYTES: Final = 256 * KIB
 # This is the minimum interval between background writes of a job's status.
 STATUS_INTERVAL_S: Final = 0.2
-# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such workers do not check
-# the format number, but they do reject a job whose stored argument defaults are invalid. So these bytes are written in
-# front of the real defaults, and declare a default for an argument that does not exist.
+# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such a worker can see the
+# job after an older caller retries it. The worker does not check the format number, but does decline a job whose stored
+# argument defaults are invalid. So these bytes are written in front of the real defaults, and declare a default for an
+# argument that does not exist.
 #
 # ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
 FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
@@ -89,7 +90,7 @@ class JobJournal:
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
-        # These are the encoded default values of the job's arguments. They are stored under the key ``JOB_DEFAULTS``.
+        # These are the encoded default values of the job's arguments (``JOB_DEFAULTS``), without ``FORMAT_6_GUARD``.
         self._defaults = b""
         self._is_format_6 = False
         self._timeline = Timeline(prefix)

@@ -38,7 +38,8 @@ def _install_hook() -> None:
     """Patch ``logging`` to capture each record after the application's handlers have processed it.
 
     The standard hooks are unsuitable. Adding a root handler would disable ``basicConfig`` and ``lastResort``, and
-    ``dictConfig`` would remove the handler. A record factory would see records before filters have redacted them.
+    ``dictConfig`` would remove the handler. A record factory would see records before filters have dropped or redacted
+    them.
     """
     call_handlers = logging.Logger.callHandlers
 
@@ -111,7 +112,7 @@ class AttemptLog:
             attempt.lifecycle.loop.call_soon_threadsafe(self._flush_soon)
 
     def close(self) -> tuple[Put, ...]:
-        """Stop capturing, and return the store writes that save the log. The caller must commit these writes."""
+        """Stop capturing, and return the writes that save the log, for the transaction that ends the attempt."""
         attempt = self._attempt
         self._attempt = None
         return (self._put(attempt),) if attempt is not None and self._records else ()

@@ -25,7 +25,7 @@ class Name(NamedTuple):
     # This hashes what identifies the operation, such as a step's function and arguments.
     digest: bytes
     text: str
-    # This counts the earlier tries of the operation. Each of them failed or was cancelled.
+    # This counts the earlier tries of the operation. Each of them failed or was abandoned, as after a timeout.
     tries: int
     occurrence: int = 0
 
@@ -82,7 +82,7 @@ class Names:
         return name_of(digest, occurrence)
 
     def give_back(self, name: Name) -> None:
-        """Release the name of a failed or cancelled step, so that the next identical step reuses the name.
+        """Release the name of a failed or abandoned step, so that the next identical step reuses the name.
 
         Suppose that a loop calls a step until it succeeds on the third try. If the whole job is retried later, the two
         errors are deleted from its history. Because all tries share one name, the loop's first try then finds the
@@ -92,7 +92,7 @@ class Names:
 
 
 class _Retry(NamedTuple):
-    """A name that is reserved for the next try of a failed or cancelled step."""
+    """A name that is reserved for the next try of a failed or abandoned step."""
 
     name: Name
     origin: CallOrigin
@@ -125,7 +125,8 @@ class Namesakes:
     def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
         # This is true if more than one task calls the operation that ``digest`` identifies.
         self.is_shared = False
-        # This becomes true when a replayed call has the same arguments as in the job's history.
+        # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
+        # assumed not to vary between attempts.
         self.is_stable = False
         # This is true if the last replayed call came from the same task as in the history, but with different
         # arguments. The arguments then probably contain something that varies by attempt, such as a timestamp.
@@ -191,7 +192,7 @@ class Namesakes:
         is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
         if self._is_volatile and not (is_certain or self.is_stable):
             # The arguments seem to change with each attempt. Accept them unless they match another recorded call,
-            # because returning None could delay this call by several seconds.
+            # because returning None leaves the match to ``Driver``, which may first wait for several seconds.
             is_certain = all(each.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, origin) if is_certain else None
 
@@ -223,7 +224,7 @@ class Namesakes:
         return name
 
     def give_back(self, name: Name, origin: CallOrigin, tasks: int) -> None:
-        """Reserve the name of a failed or cancelled step for the step's next try.
+        """Reserve the name of a failed or abandoned step for the step's next try.
 
         ``tasks`` is the number of tasks created so far. Of those tasks, only the step's caller can reuse the name. This
         keeps the others from receiving a result that was meant for that caller.

@@ -1,6 +1,6 @@
 """The operations of a job: running a step, sleeping, asking for input, spawning a job, and awaiting a job.
 
-Each class has ``perform``, which does the work, and ``restore``, which decodes a recorded result during a replay.
+Each operation has ``perform``, which does the work, and ``restore``, which decodes a recorded result during a replay.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CLOCK_CHECK_S: Final = 60.0
 # Progress reports and error messages are truncated to this length.
 MAX_TEXT_CHARS: Final = 4096
 MAX_QUESTION_BYTES: Final = 64 * KIB
-# This limits the total size of a ``context.input`` prompt and its answer schema. Both are stored in the job's status.
+# This limits the total size of a question and its answer schema. Both are stored in the job's status.
 MAX_SCHEMA_BYTES: Final = 351 * KIB
 # A parent job's history stores a child's result only up to this size. A replay fetches larger results from the child.
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
@@ -164,8 +164,8 @@ class StepOperation(Work):
         if is_snapshot(data):
             attempt.claim.require_format_5()
         if attempt.claim.record.question_id and not attempt.question_lock.locked():
-            # An earlier attempt asked for input, but this attempt is not waiting for any. Remove the stale prompt from
-            # the job's status.
+            # An earlier attempt asked a question that this attempt is not asking. Remove the stale question from the
+            # job's status.
             attempt.clear_question()
         return data, value
 
@@ -343,7 +343,7 @@ class InputOperation(Work):
                 finally:
                     timer.cancel()
         except TimeoutError:
-            # ``_ask`` has removed the prompt from the job's status. Save that change, so that no more answers are
+            # ``_ask`` has removed the question from the job's status. Save that change, so that no more answers are
             # accepted. Then check whether an answer arrived at the last moment.
             await attempt.journal.flush_shielded()
             answer = await self._read_answer(attempt, key, question_id)

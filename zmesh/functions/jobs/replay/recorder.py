@@ -57,7 +57,7 @@ class JobOperation:
     # This names the operation in the job's history. ``name.text`` is empty while a replay is still looking for a
     # matching history entry.
     name: Name
-    # This gives distinct names to identical operations. It is None if the history's format is older than version 6.
+    # This gives distinct names to identical operations. It is None if the history is older than storage format 6.
     namesakes: Namesakes | None = None
     origin = CallOrigin()
     legacy_name: Name | None = None
@@ -119,7 +119,7 @@ class Recorder:
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        # This is the number of the last batch of outcomes in the history. During a replay, it can exceed ``turn``.
+        # This is the number of the last turn in the history. During a replay, it can exceed ``turn``.
         self._last_turn = self.history.end[0]
         # These are the failures that the job's code has received so far.
         self._failures: list[tuple[Position, EntryOutcome]] = []
@@ -149,7 +149,7 @@ class Recorder:
             operation.legacy_name is None or operation.legacy_name.text != operation.alias
         ):
             self._attempt.claim.require_format_5()
-        # Overlapping operations must be replayed in their recorded order. That needs version 5 of the history format.
+        # Overlapping operations must be replayed in their recorded order. That needs storage format 5.
         if not operation.is_alone:
             self._attempt.claim.require_format_5()
         if operation.is_shared:
@@ -234,7 +234,7 @@ class Recorder:
         self._journal.add_barrier(self.put(mark))
 
     def note_failure(self, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
-        """Remember the history position at which an operation failed or was cancelled, for use by ``rewind``."""
+        """Remember the history position at which an operation failed or was abandoned, for use by ``rewind``."""
         self._failures.append((position, outcome))
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 

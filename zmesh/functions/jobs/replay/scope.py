@@ -154,7 +154,8 @@ class Scope:
     def next_key(self, identity: bytes) -> str:
         """Return a new id that a replay can reproduce, such as the id of a child job.
 
-        The id is a hash of ``identity`` and of the number of earlier calls with the same ``identity``.
+        The id is a hash of this scope's key, ``identity``, and the number of earlier calls with the same ``identity``.
+        The id is not recorded, so a replay must make those calls in the same order.
         """
         self._set_up()
         self._on_loop(self._announce)
@@ -225,7 +226,7 @@ class Scope:
         return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
-        """Save an unfinished operation's progress (``data``), so that a later attempt can resume the operation."""
+        """Queue a write of an operation's progress (``data``) and argument changes, for a later attempt to resume."""
         self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
@@ -446,7 +447,7 @@ class Scope:
         return None, None
 
     def _block_for(self, operation: Work, missing: str) -> None:
-        """Mark the job as blocked, because the replay cannot fully recreate the exception that ``operation`` raised.
+        """Block the job, because its code used an unrecorded part of the exception that ``operation`` raised.
 
         ``missing`` describes the part of the exception that was not recorded. This method is thread-safe.
         """

@@ -17,7 +17,8 @@ class JobSlot:
     This class counts the runnable parts, and frees the slot when the count reaches zero. ``hold`` increments the count,
     and ``release`` decrements it.
 
-    When part A wakes part B, call ``hold`` for B before ``release`` for A. Otherwise, the count would briefly be zero.
+    When part A wakes part B, call ``hold`` for B before ``release`` for A. Otherwise, the count would briefly be zero,
+    and the job would lose its slot.
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:

@@ -8,8 +8,8 @@ stored only once.
 A snapshot cannot show who made a change. Other code may have modified the object while the step ran:
 
 - If the job's own code made the change, that code makes it again in a replay, so nothing needs restoring.
-- If a concurrent step made the change, running that step again would apply the change twice. zmesh blocks the job
-  instead of running that step.
+- If a concurrent step may have made the change, running that step again could apply the change twice. zmesh blocks the
+  job instead of running that step.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-# When a synchronous step times out, its thread keeps running and may still modify the step's arguments. At most this
-# many such steps are monitored for changes, because monitoring slows the job down.
+# When a synchronous step times out, its thread keeps running and may still modify the step's arguments. Each job or
+# step watches at most this many such steps for changes, because each one slows every operation.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"

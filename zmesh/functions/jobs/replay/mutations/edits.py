@@ -50,7 +50,10 @@ def _snapshots() -> Snapshots:
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
-    """Find a class by name. Look in ``module`` first, and then among the types of the objects in ``known``."""
+    """Find a class with fields by name, without importing anything.
+
+    Look in ``module`` first, and then among the types of the objects in ``known``.
+    """
     found: Any = sys.modules.get(module)
     for name in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(name)

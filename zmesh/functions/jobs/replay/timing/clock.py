@@ -3,7 +3,7 @@
 An expired timer or a finished thread is called a *wakeup*. A wakeup can decide which branch a job takes, so the clock
 records wakeups in the job's history. A replay repeats them at the same points, without waiting for any timer.
 
-That is not always possible. A deploy may add or move a timer, and job formats before version 6 record no wakeups. The
+That is not always possible. A deploy may add or move a timer, and storage formats before 6 record no wakeups. The
 replay is then *approximate*: timers fire according to the recorded time, and threads finish in real time.
 """
 
@@ -78,8 +78,9 @@ class ScopeClock:
         # This is true once the job has started a step or another operation. Results can then race with timers, so the
         # job gets ``SETTLE_TICKS`` event loop iterations to react to a timer before it receives a result.
         self.has_operations = False
-        # This is true while an operation, such as a step, is blocked until the replay catches up. The job's timeouts
-        # ignore real time meanwhile. Otherwise a slow replay could time out a step that originally succeeded.
+        # This is true while an operation, such as a step, waits for the replay to deliver its recorded outcome or to
+        # let it run. Meanwhile, a timeout fires only when the replay fires it, even if it has expired in real time.
+        # Otherwise a slow replay could time out a step that originally succeeded.
         self.has_waiting_operations = False
         # This collects expired timers and finished threads until they are written to the job's history.
         self.log: WakeupLog | None = None

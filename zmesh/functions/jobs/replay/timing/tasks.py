@@ -118,9 +118,9 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        # The first child task inherits its parent's ``position``, the key under which a replay looks up recorded
-        # results. So ``await step()`` and ``await wait_for(step(), 5)`` find the same result, even if ``wait_for``
-        # creates a task.
+        # The first child task inherits its parent's ``position``, by which ``best_match`` finds a call whose task path
+        # has changed. So ``await step()`` and ``await wait_for(step(), 5)`` match the same recorded call, even if
+        # ``wait_for`` creates a task.
         if ordinal:
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
@@ -228,8 +228,8 @@ def _asyncio_frames() -> list[FrameType] | None:
             frames.append(frame)
             frame = frame.f_back
         elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This is zmesh's wrapper around a job's task, so the call comes from a job. The search gets this far if the
-            # task runs only asyncio's code, such as ``asyncio.sleep``.
+            # This is zmesh's wrapper around a job's task, so the call comes from a job. The stack has no frame of the
+            # user's code, because the task directly runs an asyncio coroutine, such as ``asyncio.sleep``.
             return frames
         else:
             return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
