@@ -489,7 +489,7 @@ class Keystore:
         return self._nodes.running()
 
     def _running_at_once(self) -> list[RunningNode]:
-        """Like ``running``, but never waits for a lock. The result may include nodes that have crashed."""
+        """Like ``running``, but never waits for a lock, so an event loop can call it. May include crashed nodes."""
         self._mesh()
         return self._nodes.running_at_once()
 
@@ -607,7 +607,7 @@ class Keystore:
     def save_enrolled(self, enrolled: Enrolment) -> None:
         """Store the keys and certificate from an enrolment, and make this mesh the machine's default mesh.
 
-        If the directory already holds another mesh, that old mesh is moved to a different directory.
+        If the directory already holds another mesh, that old mesh is renamed. It can be opened under its new name.
 
         Raises ``KeystoreError`` if the old mesh is still in use, meaning that it has other machines or running nodes.
         """
@@ -1005,7 +1005,8 @@ class NodeStore:
 
         Detecting crashed nodes requires that lock. If the lock is busy, the result may therefore include crashed nodes.
 
-        When many nodes are running, the result is cached briefly to reduce disk reads.
+        When many nodes are running, the result is cached briefly. Each node may call this method, and each call reads
+        the files of all nodes, so the total cost would otherwise be quadratic.
         """
         if time.monotonic() < self._cache_expires_at:
             return list(self._cached_running)
@@ -1154,8 +1155,8 @@ class NodeIssuer:
         """Yield the names that a starting node should try if this machine has the root CA key."""
         own = self.own_names()
         if own and not self.has_machine_name():
-            # No stored node has a default name, so the user must have chosen the name ``own[0]``. Leave that name free,
-            # and offer only ``NAME/2``, ``NAME/3`` and so on.
+            # No stored node has a default name, so the user must have chosen the name ``own[0]``. Leave that name free
+            # so that its node can restart, and offer only ``NAME/2``, ``NAME/3`` and so on.
             yield from _names_below(own[0])
             return
         names = numbered(self.machine)
@@ -1211,7 +1212,7 @@ class NodeIssuer:
         raise self._in_use(None)
 
     def _certified(self, name: str, now_ms: int) -> StoredNode:
-        """Load or create the node ``name``, and issue or renew its certificate if needed."""
+        """Load or create the node ``name``, and issue or renew its certificate if that is needed and possible."""
         stored = self._nodes.load(name)
         keys = stored.keys if stored is not None else NodeKeys.generate()
         node = StoredNode(name, keys, self._certificate(name, keys, stored, now_ms))

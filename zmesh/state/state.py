@@ -414,8 +414,8 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        # An ephemeral machine must not hold a Raft replica, because its disk is temporary. Enforce this by passing no
-        # storage, because a Raft leader with an older version of zmesh does not know the rule.
+        # An ephemeral machine must not hold a Raft replica, because its disk is temporary. A Raft leader that runs an
+        # older zmesh version may still ask this node to hold one. Without storage, this node cannot do so.
         storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(

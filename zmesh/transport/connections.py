@@ -334,6 +334,7 @@ class NodeTransports:
         # Use ``monotonic`` to time acknowledgements, because uvloop's ``loop.time`` has only millisecond resolution.
         self.clock: Callable[[], float] = monotonic
         self.lease_clock: Callable[[], float] = clock_with_sleep()
+        # The wall clock stays in nanoseconds, because a wrapper that converts the unit would cost an extra call.
         self.wall_ns: Callable[[], int] = time_ns
         self._loop = loop
         self._context = context

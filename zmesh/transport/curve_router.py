@@ -26,7 +26,8 @@ from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection,
 
 # ZeroMQ silently closes a connection that sends a larger frame.
 MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
-# This is the maximum length of ZeroMQ's send queue for each connection.
+# This is the maximum length of ZeroMQ's send queue for each connection. To limit memory, only one large message is
+# queued at a time.
 MAX_UNSENT_MESSAGES: Final = 256
 MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
@@ -123,6 +124,9 @@ class CurveRouter:
 
     The socket has its own ZeroMQ context. This gives it an I/O thread and an authentication (ZAP) handler that are
     separate from those of the node's other sockets.
+
+    Authentication runs on the event loop. A separate thread would not help, because a new client cannot be served while
+    the loop is blocked.
     """
 
     def __init__(self, host: str, port: int, secret_key: bytes, listener: ConnectionListener) -> None:

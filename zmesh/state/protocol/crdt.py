@@ -101,7 +101,7 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
         return not self.expires_ms or now_ms < self.expires_ms
 
 
-# The items of one key, indexed by the ids (dots) of the writes that created them.
+# The items of one key, indexed by the dots of the writes that created them.
 Items = Mapping[Dot, CrdtItem]
 
 
@@ -110,7 +110,7 @@ class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
 
     key: Key
     added: tuple[CrdtItem, ...]
-    # These are the write ids (dots) of the removed items. A removal counts as a write, so its own id is listed too.
+    # These are the dots of the removed items. A removal counts as a write, so its own dot is listed too.
     removed: tuple[Dot, ...]
 
 
@@ -122,7 +122,7 @@ Delta: TypeAlias = tuple[KeyDelta, ...]
 
 NO_ITEMS: Final[Items] = MappingProxyType({})
 # If the disk has lost writes, as after restoring a backup, the write counter skips this far ahead. Other nodes may
-# still have those writes, and would ignore new writes that reused their ids.
+# still have those writes, and would ignore new writes that reused their dots.
 LEAP: Final = 1 << 20
 # ``ItemRow.row_key`` hashes any set element or map field name that is longer than this.
 SHORT_BYTES: Final = 24
@@ -159,8 +159,8 @@ class Commit(NamedTuple):
     rows: tuple[ItemRow, ...]
     # This is the set of all writes that the shard has seen. Callers must not modify it.
     context: CausalContext
-    # This is the number of this replica's latest write. It must stay on disk even if the node stops storing the shard,
-    # so that the replica never reuses a number.
+    # This is the counter of this replica's latest dot. It must stay on disk even if the node stops storing the shard,
+    # so that the replica never reuses a dot.
     last_counter: int
 
 
@@ -180,7 +180,7 @@ class Shard:
     write the result to disk, and call ``committed``. Local writes are coalesced between commits: a million increments
     of a counter produce one item.
 
-    Local writes are numbered, and ``last_counter`` is the highest number ever used. After a crash, the numbers of
+    ``last_counter`` is the highest counter that this replica has ever used in a dot. After a crash, the dots of
     uncommitted writes can be used again, so other nodes must never see those writes. Build outgoing messages only from
     ``committed_items``, ``committed_context`` and ``hashes``.
     """
@@ -301,7 +301,7 @@ class Shard:
         version: int = 0,
         clock: tuple[Dot, ...] = (),
     ) -> CrdtItem:
-        """Write an item with a new write id (dot), and remove the items whose ids are in ``replaced``."""
+        """Write an item with a new dot, and remove the items whose dots are in ``replaced``."""
         key_items = self._items_of(key)
         changes = self._changes.of(key)
         for dot in replaced:
@@ -312,9 +312,9 @@ class Shard:
         return item
 
     def remove(self, key: str, dots: Iterable[Dot]) -> None:
-        """Remove the items whose ids are in ``dots``.
+        """Remove the items with these dots.
 
-        The removal is numbered like any other write. A replica that misses the removal sees a gap in the numbers.
+        The removal gets its own dot, like any other write, so that other replicas can detect having missed it.
         """
         key_items = self._items_of(key)
         changes = self._changes.of(key)
@@ -339,7 +339,7 @@ class Shard:
     def expire(self, now_ms: int) -> list[str]:
         """Remove expired items, and return the changed keys.
 
-        ``remove`` numbers each removal, so that other replicas notice if they miss one. That is unnecessary here,
+        ``remove`` gives each removal a dot, so that other replicas notice if they miss one. That is unnecessary here,
         because every replica expires the same items by itself.
         """
         keys: dict[str, None] = {}
@@ -360,7 +360,7 @@ class Shard:
     def continue_as(self, last: Dot) -> None:
         """Take over another replica's id, and continue numbering writes after that replica's ``last`` write.
 
-        To keep write ids unique, no other node may still write under that replica id. This shard must also have
+        To keep dots unique, no other node may still write under that replica id. This shard must also have
         received all of that replica's writes.
         """
         self.replica_id = last.replica_id
@@ -402,9 +402,9 @@ class Shard:
             self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
-        """Detect whether the disk has lost local writes. If so, skip ahead, so that their numbers are not reused.
+        """Detect whether the disk has lost local writes. If so, skip ahead, so that their dots are not reused.
 
-        ``counter`` is a write number that another node has seen from this replica.
+        ``counter`` is the counter of a dot that another node has seen from this replica.
         """
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
@@ -486,7 +486,7 @@ class Shard:
         return Committed(self._committing_delta, tuple(log.follow_ups))
 
     def failed(self) -> None:
-        """Record that the commit has failed. The next commit will write the same changes again."""
+        """Record a failed commit. Its changes may have reached the disk, so the next commit repeats them unaltered."""
         log = self._committing
         self._committing = None
         check(log is not None, "a commit was reported as failed, but had not been started")
@@ -585,12 +585,12 @@ class KeyItems:
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        # ``_index[kind][name]`` holds the ids (dots) of the matching items. A single id is not wrapped in a dict, which
+        # ``_index[kind][name]`` holds the dots of the matching items. A single dot is not wrapped in a dict, which
         # halves the memory use of a large set.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
-        """Add an item, replacing any item with the same write id (dot). The two must have the same kind and name."""
+        """Add an item, replacing any item with the same dot. The two must have the same kind and name."""
         self.items[item.dot] = item
         if self._index is not None:
             by_name = self._index.setdefault(item.kind, {})
@@ -652,14 +652,14 @@ class PartChanges:
 class KeyChanges:
     """Records the changes to one key since the last commit, so that they can be replicated or undone.
 
-    Each write id (dot) is added and removed at most once, so the order of changes does not matter.
+    Each dot is added and removed at most once, so the order of changes does not matter.
     """
 
     __slots__ = ("added", "cells", "own_removals", "removed")
 
     def __init__(self) -> None:
         self.added: dict[Dot, None] = {}
-        # This maps each removed write id to the item that ``undo`` must restore, or to None if there is none.
+        # This maps each removed dot to the item that ``undo`` must restore, or to None if there is none.
         self.removed: dict[Dot, CrdtItem | None] = {}
         # This is the subset of ``removed`` that this replica removed itself, and must report to other nodes.
         self.own_removals: dict[Dot, None] = {}
@@ -733,7 +733,7 @@ BEYOND: Final = 1 << 64
 
 
 class CausalContext:
-    """The set of writes that a replica has seen.
+    """The set of writes (dots) that a replica has seen.
 
     Each replica numbers its writes. If writes 1, 2, 3, 7 and 8 have arrived from replica A, then ``vector["A"]`` is 3,
     and ``cloud["A"]`` is ``[(7, 8)]``. Storing ranges keeps the set small when many writes arrive out of order.
@@ -808,7 +808,7 @@ class CausalContext:
         return copied
 
     def without(self, dots: Iterable[Dot]) -> CausalContext:
-        """Return a copy of this context without the given write ids."""
+        """Return a copy of this context without the given dots."""
         holes: dict[str, list[int]] = {}
         for dot in dots:
             holes.setdefault(dot.replica_id, []).append(dot.counter)
@@ -1032,13 +1032,13 @@ def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
 
 
 # A versioned value keeps concurrent writes side by side, as *siblings*. Each write carries a vector clock, which says
-# what the writer had read. The write replaces only those siblings. The write's own id is stored outside the clock, so
-# even two writes on one replica can be siblings. See "Dotted version vectors" (Preguiça, Baquero, Almeida, Fonte,
-# Gonçalves, 2012).
+# what the writer had read. The write replaces only the siblings that were read. The write's own dot is stored outside
+# the clock. Inside, it would cover all earlier writes of the same replica, and so replace even the unread ones. See
+# "Dotted version vectors" (Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2012).
 #
 # The clock {A: 5} stands for all of replica A's writes from 1 to 5. This has two consequences:
 #
-# - Write numbers must never restart, even when a key is deleted. Otherwise, an old clock would include new writes.
+# - Write counters must never restart, even when a key is deleted. Otherwise, an old clock would include new writes.
 # - Siblings must be sent together (see ``with_siblings``). Otherwise, a user could read write 5 before write 4 has
 #   arrived, and then overwrite both.
 
@@ -1085,7 +1085,7 @@ def put_versioned(
     ``seen`` is the writer's vector clock. If it is None, all values are replaced. ``own`` lists the writer's own
     earlier writes, which are always replaced.
 
-    Unlike ``Shard.put``, this always uses a new write id. With a reused id, a reader of the old value would appear to
+    Unlike ``Shard.put``, this always uses a new dot. With a reused dot, a reader of the old value would appear to
     have seen the new value, and could overwrite it.
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
@@ -1116,7 +1116,7 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
             present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
             added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}
-            # A delta may be sent in parts. Sort by write id, so that a replica's earlier writes arrive first.
+            # A delta may be sent in parts. Sort by dot, so that a replica's earlier writes arrive first.
             change = KeyDelta(change.key, tuple([added[dot] for dot in sorted(added)]), change.removed)
         found.append(change)
     return tuple(found)

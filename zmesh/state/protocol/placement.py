@@ -145,7 +145,8 @@ def one_per_machine(
     On each machine, these preferences apply in order:
 
     1. Prefer a node that is not in ``avoided``.
-    2. Prefer a name without a suffix, such as ``desk`` over ``desk/2``. That name is the first to return on reboot.
+    2. Prefer a name without a suffix, such as ``desk`` over ``desk/2``. After a reboot, the machine's first process
+       gets that name, so the stored shards are available again at once.
     3. Prefer a node in ``present``. These nodes already store shards, so no data has to move.
 
     If the mesh has only one machine, several of its nodes can be chosen. ``machine_ids`` may omit nodes that are down.

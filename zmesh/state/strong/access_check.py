@@ -130,10 +130,12 @@ class StrongAccessCheck:
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """Yield the permissions in ``needs`` that must be checked against the policy, without duplicates.
 
-        A permission is skipped if the node has another one that implies it:
+        The Raft store skips two checks:
 
-        - Permission to serve a name (``OFFER``) implies permission to call it (``ASK``).
-        - Permission to replicate state implies permission to move shards (``PLACING``).
+        - A node that may serve a name (``OFFER``) needs no permission to call it (``ASK``). This lets a host of keyed
+          agents read where those agents run.
+        - A node that may replicate state needs no permission to move shards (``PLACING``). Otherwise, a dry-run policy
+          would report moves as violations, although the node would not attempt them once that policy is enforced.
         """
         for need in dict.fromkeys(needs):
             act, target = need
@@ -156,7 +158,7 @@ class StrongAccessCheck:
         return self._access.explain(node_id, *missing)
 
     def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
-        """Yield the writes in ``message``, but only if a policy requires some values to be encrypted."""
+        """Yield the writes in ``message`` that must be checked for encryption, if any policy requires encryption."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
             for command in map(decode, message.commands):

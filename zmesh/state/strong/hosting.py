@@ -135,6 +135,8 @@ class ReplicaHost:
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
         # These three fields cache the result of ``_scan``, which searches zmesh's home directory for replica files.
+        # ``_home`` maps each node to its storage, and ``_stored`` lists the nodes that have replica files.
+        # ``_scanned_for`` is the state of the mesh at the last scan.
         self._home: Mapping[str, ReplicaStorage] = {}
         self._stored: list[str] = []
         self._scanned_for: object = None
@@ -304,7 +306,7 @@ class ReplicaHost:
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
         ]
         if (near, placement.hosts) != self._scanned_for:
-            # If the home directory is unreadable, keep the result of the previous scan.
+            # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
             with suppress(KeystoreError):
                 self._home = storage.of_all_nodes()
                 self._stored = [name for name, each in self._home.items() if each.exists()]
@@ -407,7 +409,8 @@ class ReplicaHost:
     async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
         """Ping the node ``host``. If it answers, release the replica so that ``host`` can take over.
 
-        Releasing a replica briefly interrupts the store. That interruption would be pointless if ``host`` is hung.
+        Releasing a replica briefly interrupts the store, and restarts its lease timers. The ping avoids that cost if
+        ``host`` is hung, and could not take over anyway.
         """
         if not await self._responds(host):
             offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
@@ -574,10 +577,11 @@ class ReplicaHost:
     def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
         """Whether to accept messages that the node ``node_id`` sends on behalf of the replica ``member``.
 
-        Messages are always accepted if the policy allows the node to store state.
+        Messages are always accepted if the policy allows ``node_id`` to store state.
 
-        A node that has lost this permission must still pass its Raft log on to other machines. Its messages are
-        therefore accepted until this node learns that ``member`` has left the Raft group.
+        A sender that has lost this permission must still pass its own machine's Raft log on to other machines. So the
+        local replica ``hosted`` accepts the messages while ``member`` is in the Raft group, or while ``hosted`` does
+        not know the group's members yet.
         """
         replica = hosted.lifecycle.replica
         if self._access.may_replicate_state(node_id):

@@ -69,7 +69,8 @@ class ReplicaPlacement:
     def _is_superseded(self, record: NodeRecord) -> bool:
         """Whether the replica's Raft group has been replaced, because an operator has recovered the store.
 
-        Older zmesh releases announce no group id, so their replicas count as replaced after any recovery.
+        Older zmesh releases announce no group id, so their replicas count as replaced after any recovery. Restoring a
+        backup creates an unrelated group, which a recovery of the original group does not replace.
         """
         group_id = record.strong_group
         return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
@@ -84,7 +85,10 @@ class ReplicaPlacement:
         return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
-        """Return a sort key for a node as the host of the replica ``member``. A lower key is better."""
+        """Return a sort key for a node as the host of the replica ``member``. A lower key is better.
+
+        A replica does not move between nodes with equal keys.
+        """
         is_dedicated = is_store_node(record.node_id)
         return (
             # If any node runs an older zmesh release, prefer the node that created the replica. Older releases cannot
@@ -146,7 +150,7 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Caches the ``ReplicaPlacement``, and rebuilds it when a membership record or the policy changes."""
+    """Caches the ``ReplicaPlacement``, which every message needs, until a membership record or the policy changes."""
 
     def __init__(self, registry: Registry, access: AccessControl) -> None:
         self._registry = registry
@@ -184,7 +188,7 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
     if machine_of(record.node_id) == machine_of(member):
         return True
     # The replica belongs to another machine name. The node could still run it, if both names use the same directory on
-    # disk. Allow that only in a mesh without an access policy, and never for an ephemeral machine.
+    # disk. Allow that only while no access policy is enforced, and never for an ephemeral machine.
     return access.enforced is None and not is_ephemeral(record.certificate)
 
 

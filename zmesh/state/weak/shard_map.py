@@ -46,7 +46,7 @@ class ShardMap:
         self._placement = Placement()
         self._previous_placement = Placement()
         self.epoch: Epoch | None = None
-        # A node that is leaving the mesh does not choose itself as a substitute for replicas that are down.
+        # A node that is leaving the mesh does not choose itself as a fallback replica.
         self.is_leaving = False
         # The following fields are computed by ``update``. ``previous_replicas`` is empty unless shards are moving.
         self.candidates: list[PlacementCandidate] = []
@@ -77,7 +77,7 @@ class ShardMap:
         return {record.node_id: record.machine for record in self._registry.records_up()}
 
     def choose(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
-        """Choose the nodes that will store shards, normally one candidate per machine.
+        """Choose the nodes that store shards when no agreed placement applies, normally one candidate per machine.
 
         Older zmesh versions choose every candidate. While an eligible node runs such a version, this method does the
         same, because all nodes must compute the same result.
@@ -206,7 +206,7 @@ class ShardMap:
         return True
 
     def choose_fallback_replicas(self, candidates: Sequence[PlacementCandidate]) -> dict[int, tuple[str, ...]]:
-        """Choose substitute nodes for each shard whose replicas are all down. Returns the nodes by shard number."""
+        """Choose fallback replicas for each shard whose replicas are all down. Returns the nodes by shard number."""
         up = {candidate.node for candidate in candidates}
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
