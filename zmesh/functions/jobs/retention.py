@@ -53,7 +53,7 @@ class JobRetention:
     failure before somebody has inspected it. Each of the two categories may use half of the size limit, plus whatever
     the other leaves unused.
 
-    A child job is kept while its parent may still run. If the child were deleted, the parent would spawn it again.
+    A child job is kept beyond all limits while its parent may still run, because the parent would spawn it again.
 
     Several nodes can safely prune at the same time, because each deletion is a compare-and-swap.
     """
