@@ -27,7 +27,7 @@ def look_up(order: str) -> str:
 
 
 def refund(what: str, key: str) -> str:
-    """Call your payment service here. ``key`` is an idempotency key, which prevents a double refund on a retry."""
+    """Call your payment service here. Pass ``key`` as its idempotency key, so that a retry cannot refund twice."""
     return f"refunded {what} (payment {key[:8]})"
 
 

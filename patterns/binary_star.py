@@ -409,8 +409,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
-            # Both servers claim the active role. The parity of the highest token shows that the peer issued it, so the
-            # peer was active last and wins. Taking a new status number withdraws this server's claim.
+            # Both servers claim the active role. The peer issued the highest token (the primary's are even, the
+            # backup's odd), so the peer was active last and wins. A claim is valid only for the status number that it
+            # names, so taking a new number withdraws this server's claim.
             self._claims = False
             self._number = self._next_number(now)
             self.token = max(status.token, self.token)

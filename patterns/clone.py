@@ -961,7 +961,8 @@ class ClonePairMachine(PatternMachine[Any]):
             return self._switch_role(now, self.star.receive(now, socket, frames))
         effects: list[Effect[Any]] = []
         if now >= self.star.next_deadline():
-            # Handle the overdue timeout first. If this process was suspended, the other server may have taken over.
+            # If this process was suspended, the other server may have taken over. Handle the overdue timeout first, so
+            # that this server steps down before it serves a client.
             effects = self._switch_role(now, self.star.handle_timeout(now))
         if not self.is_active:
             self._track_pending(now, socket, frames)
@@ -1003,7 +1004,8 @@ class ClonePairMachine(PatternMachine[Any]):
         elif socket == update_socket(0):
             self._pending.confirm(now, frames)
         elif socket == snapshot_socket(0):
-            # A snapshot has no UUIDs, so it is unknown which pending changes it includes. Drop all pending changes.
+            # A snapshot has no UUIDs, so it is unknown which pending changes it includes. Drop them all, so that none
+            # is applied twice after a takeover.
             self._pending.clear()
 
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:

@@ -111,7 +111,7 @@ class _NumberedPublisher(Listener[None]):
             keeps_last: Whether a new subscriber first gets the last message of each topic.
             kept_bytes: The size of the buffer of recent messages for retransmission.
             heartbeat_s: The interval between two heartbeats.
-            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -194,7 +194,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             from_first: Whether to also receive earlier messages that the publisher still has.
             pulse: The heartbeat interval and timeout.
             window_bytes: The size limit of the unread messages of each topic.
-            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -390,8 +390,8 @@ def check_topic(topic: bytes) -> None:
 MESSAGE_BYTES: Final = 100  # This is the memory overhead of each buffered message.
 # A subscriber reads up to this many messages in one batch. Batching halves the driver's time per message.
 READ_AHEAD: Final = 64
-# This is the longest time that a subscriber waits before it repeats an unanswered query. The subscriber waits this long
-# only while a large message is arriving, because that message may be delaying the answer.
+# While a large message is arriving, a subscriber does not repeat an unanswered query, because that message may be
+# delaying the answer. The subscriber waits at most this long, because the publisher may also have dropped the answer.
 MAX_ANSWER_DELAY_S: Final = 60.0
 
 
@@ -440,8 +440,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     """Subscribes to ``prefixes``. One ``TopicSubscriber`` per topic checks the sequence numbers.
 
     The subscriber first asks the publisher for each topic's starting sequence number. This phase is called joining. If
-    a message arrives before the answer, the subscriber starts from that message. With ``from_first``, the subscriber
-    always starts from message 1.
+    a message arrives before the answer, that message's topic starts there. With ``from_first``, every topic starts at
+    message 1.
 
     ``identity`` is 16 random bytes that name the subscriber's private reply topic.
     """

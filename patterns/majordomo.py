@@ -471,7 +471,8 @@ class MajordomoClientMachine(LazyPirateMachine):
     """The client's state machine. It delivers each part of a reply, and then ``[]`` to mark the end.
 
     The protocol has no request ids. So the client closes its connection whenever it gives up on a request. Otherwise, a
-    late reply could be mistaken for the reply to the next request.
+    late reply could be mistaken for the reply to the next request. An answered request leaves no late reply, because
+    the broker answers each request only once.
     """
 
     def __init__(self, version: int, *, timeout_s: float, tries: int) -> None:
@@ -504,7 +505,7 @@ class MajordomoClientMachine(LazyPirateMachine):
         return MAX_UNREAD_PARTS_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[list[bytes]]]:
-        """Fail the current request, because the receive buffer has overflowed and parts of the reply are lost."""
+        """Fail the current request, because parts of its reply were dropped, and the protocol cannot resend them."""
         if self.state is LazyPirateState.IDLE:
             return []
         error = UsageError(

@@ -73,7 +73,7 @@ class _Pipeline(Listener[TaskDone]):
             work_s: The time limit of a task, after which its worker counts as lost and the task is reassigned.
             tries: The maximum number of workers that one task is assigned to.
             pulse: The heartbeat interval and timeout.
-            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -209,7 +209,7 @@ class PipelineMachine(WorkerQueueMachine):
         return self.receive_from_worker(now, frames[0], frames[1:])
 
     def backlog_bytes(self, socket: str) -> float:
-        """Return infinity, so that no result is dropped. Each worker has at most one unread result."""
+        """Return infinity, so that no result is dropped. Memory stays bounded, at one unread result per worker."""
         return math.inf
 
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:

@@ -176,7 +176,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         return [DeliverItem(True)]
 
     def take(self) -> Frames:
-        """Remove and return the oldest message, or return an empty tuple if the buffer is empty."""
+        """Remove and return the oldest message. Returns an empty tuple if none is left because some were dropped."""
         self._pending_takes -= 1
         return self._pop_oldest() if self._unread else ()
 

@@ -124,7 +124,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             newest: Whether to keep only the newest unread message per topic and publisher.
             max_delay_s: The subscriber fails if a message is read more than this many seconds late.
             waiting: The subscriber fails if more than this many messages are unread.
-            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -245,7 +245,8 @@ STATES: Final = StateTable(
     ],
 )
 
-# A subscriber may buffer ``waiting * BYTES_PER_WAITING`` bytes, where ``waiting`` is its limit on unread messages.
+# A subscriber may buffer ``waiting * BYTES_PER_WAITING`` bytes, or ``BACKLOG_BYTES`` if that is more. ``waiting`` is
+# its limit on unread messages.
 BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING
 MAX_CLOCKS: Final = 1000  # A subscriber tracks the clocks of at most this many publishers.
 # Two clocks that are each accurate to 100 ppm drift apart by at most this many seconds per second.
@@ -268,7 +269,7 @@ class PublisherClock:
         self._seen_at = 0.0
 
     def learn(self, now: float, sent_at: float) -> None:
-        """Update the estimated offset between the publisher's clock and ours, using a new message's timestamp."""
+        """Update the base delay, using the timestamp of a message that has just arrived."""
         drifted_s = self._min_offset_s + DRIFT * (now - self._seen_at)
         taken_s = now - sent_at
         self._min_offset_s = drifted_s if drifted_s < taken_s else taken_s

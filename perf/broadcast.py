@@ -42,7 +42,7 @@ from zmesh.testing import Conditions, Delay, Host, Process, World
 # Traffic is counted by each message's encoded size.
 
 PAYLOAD: Final = bytes(64)
-# Each link gets a random base delay from this range. Each message adds up to 10% of jitter.
+# Each link gets a random base delay from this range. Each message's delay is within 10% of that base.
 DELAYS_S: Final = (0.0002, 0.002)
 DISTINCT_DELAYS: Final = 64
 SIGNATURE: Final = bytes(64)

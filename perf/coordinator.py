@@ -164,7 +164,7 @@ def look_up(channel: Channel, job: Job) -> None:
                 await network.registry.wait_for_agent(number + 1)
             channel.tell(joined=1)
             payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
-            # Keys are spread over the nodes by hash. Spread the requests by id in a similar way, for a fair comparison.
+            # Keys are spread over the nodes by hash. For a fair comparison, choose the agent ids by hash too.
             ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
 
             async def by_id(first: int) -> None:

@@ -17,7 +17,8 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-# ``AsyncDriver`` checks its connections for faults at this interval while the state machine has no deadline.
+# ``AsyncDriver`` checks its connections for faults at this interval while the state machine has no deadline. The
+# interval can be long, because there is then no timeout to postpone for a large message.
 IDLE_SAMPLE_INTERVAL_S: Final = 1.0
 
 

@@ -289,7 +289,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return None
 
     def items(self, for_s: float | None) -> Iterator[Item]:
-        """Yield items for ``for_s`` seconds, or until ``stop`` is called. ``for_s=0`` yields at most one item."""
+        """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
         until = self.end_of(for_s)
         while (item := self.next(for_s)) is not None:
             yield item

@@ -167,7 +167,7 @@ class Driver(ABC, Generic[Item]):
 
     @contextmanager
     def handling(self, item: Item) -> Iterator[None]:
-        """Wrap the call of the user's handler for ``item``. If the handler raises, notify the state machine."""
+        """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``."""
         try:
             yield
         except BaseException:

@@ -11,7 +11,8 @@ import zmq
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.patterns.machine.protocol import Frames
 
-# This is the default size limit of a frame. A received message with a larger frame is logged and dropped.
+# This is the default size limit of a frame. A received message with a larger frame is logged and dropped. For
+# comparison, an uncompressed 1080p image takes 6 MB.
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
 # Up to this size, copying a frame is faster than sharing its memory with ZeroMQ.
 MAX_COPIED_BYTES: Final = 64 * 1024
@@ -24,7 +25,10 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
 
 def check_frames(frames: Sequence[bytes], max_frame_bytes: float = MAX_FRAME_BYTES) -> None:
-    """Raise ``UsageError`` unless every frame is a ``bytes`` object of at most ``max_frame_bytes``."""
+    """Raise ``UsageError`` unless every frame is a ``bytes`` object of at most ``max_frame_bytes``.
+
+    Use this for keys and names. A message's body may also contain other kinds of buffer.
+    """
     for frame in frames:
         if not isinstance(frame, bytes):
             raise UsageError(f"a key or name must be bytes, not {type(frame).__name__}: encode it first")
@@ -45,8 +49,8 @@ def is_buffer(given: Any) -> bool:
 def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
     """Convert a buffer to a frame, in C order. Raises ``UsageError`` for an invalid or oversized buffer.
 
-    For a large array or memoryview, the result is a flat view of the same memory. If ``copy`` is true, writable memory
-    is copied instead.
+    For a large array or memoryview, the result is a flat view of the same memory, which state machines treat like
+    bytes. If ``copy`` is true, writable memory is copied instead.
 
     Other buffers, such as a bytearray, are always copied. A view would stop the user from resizing or closing them.
     """

@@ -25,7 +25,7 @@ logger = logging.getLogger("zmesh.patterns")
 # A client that understands ``ErrorReply`` starts a frame of its return address with this prefix.
 ACCEPTS_ERRORS: Final = b"zmesh1:"
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
-# An exception's text is truncated to this size.
+# An exception's text is truncated to this size, which matches the limit for error replies in a mesh.
 MAX_ERROR_BYTES: Final = 4096
 # If a handler raises one of these exceptions, a blocking ``serve`` fails the request and keeps serving.
 # ``CancelledError`` is included because a blocking call cannot be cancelled, so the error must come from asyncio code

@@ -57,7 +57,7 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
 
 
 def _identity(status: os.stat_result) -> tuple[int, int, int]:
-    # An inode number alone does not identify a file, because file systems reuse those numbers.
+    # An inode number alone does not identify a file, because file systems reuse those numbers. So add the mtime.
     return status.st_dev, status.st_ino, status.st_mtime_ns
 
 

@@ -457,7 +457,7 @@ class _FutureClient:
     """A client that matches each reply to a future by its request id.
 
     One task checks for timed-out requests every second. Wrapping each request in ``asyncio.timeout`` instead would cost
-    a third of the throughput.
+    a third of the throughput. All requests have the same timeout, so the check can stop at the first unexpired one.
     """
 
     def __init__(self, socket: RawSocket, job: Job) -> None:

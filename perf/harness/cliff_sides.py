@@ -299,7 +299,8 @@ class Use:
     at_most: float | None = None
     setup: str = DEFAULT
     tasks: int = 1  # concurrent tasks that share the work
-    # If true, the workload runs inside a request handler, so every request that it sends inherits a deadline.
+    # If true, the workload runs inside a request handler, so its requests inherit the handler's deadline. That deadline
+    # comes before their own timeout.
     is_in_handler: bool = False
     is_local: bool = False  # The messages stay within the sender's node.
     # This is the number of messages in the first burst. Later bursts are sized from the measured cost per message.

@@ -250,7 +250,7 @@ class Standing:
     figure: Spread
     # This is the percentage of messages that were lost in the worst run.
     lost_percent: float
-    # This maps each of zmesh's transports to a ratio: zmesh's result divided by this contender's result.
+    # This maps each of zmesh's transports to a ratio: zmesh's result divided by this contender's in the same round.
     ratios: Mapping[str, Spread]
 
     @property

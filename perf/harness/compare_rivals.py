@@ -59,7 +59,8 @@ class Adapter(ABC):
     """A common interface to the messaging libraries that are compared with zmesh.
 
     ``job.address`` is the port or Unix socket path to connect to. If the address is empty, the adapter listens instead.
-    ``job.server_key`` is the file with the TLS certificate and key.
+    ``job.server_key`` is the file with the TLS certificate and key. An adapter has a single endpoint, so its traffic
+    cannot use the wrong transport.
     """
 
     def __init__(self, job: Job) -> None:

@@ -132,8 +132,8 @@ def _whole(bits: bytearray) -> int:
 # -- the two processes -------------------------------------------------------------------------------------------------
 
 # The sender logs each batch once all of its messages are on disk. The receiver commits each message's number to a
-# database, and detects redeliveries with ``zmesh.once``. A restarted sender uses a new range of numbers, because it
-# cannot know which of its last messages were stored.
+# database, and detects redeliveries with ``zmesh.once`` in the same transaction. A restarted sender uses a new range of
+# numbers, because it cannot know which of its last messages were stored.
 
 PAYLOAD_BYTES = 256
 TASKS = 10

@@ -1,6 +1,7 @@
 """The benchmarks of ``perf/jobs.py`` for many workers, long queues and large amounts of data.
 
-Traffic is measured on the loopback interface, so do not run other programs that use it at the same time.
+The processes talk over TCP, and their traffic is measured on the loopback interface. Do not run other programs that use
+that interface at the same time.
 
 The processes use some CPU time and traffic even when idle. This baseline is subtracted from the costs per job.
 """
@@ -200,7 +201,7 @@ def measure_copies(loop: str, scale: float) -> Measured:
 
 
 def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:
-    """Start a mesh with three Raft voters, a queue of short jobs, and two worker processes.
+    """Start a mesh with three Raft voters, a queue of short jobs, and two workers that have no Raft replica.
 
     Returns the two workers. The first one also runs the job dispatcher.
     """
@@ -226,7 +227,8 @@ def measure_queue_memory(loop: str, scale: float) -> Measured:
 def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
     """Kill the dispatcher, and return how long job processing is interrupted.
 
-    The interruption is measured as the longest gap between two consecutive job completions.
+    The interruption is measured as the longest gap between two consecutive job completions. That is not always the
+    first gap, because a job that was dispatched before the kill can still finish.
     """
     with _measurement() as stack:
         dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))

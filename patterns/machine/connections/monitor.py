@@ -230,7 +230,7 @@ def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatu
     """Return the status whose endpoint matches ``address``. Returns None unless exactly one status matches.
 
     ``address`` comes from a monitor event, and may contain an IP address instead of the configured host name. If no
-    endpoint matches exactly, only the ports are compared.
+    endpoint matches exactly, only the ports are compared. If there is only one status, it always matches.
     """
     if len(statuses) == 1:
         return statuses[0]
