@@ -82,7 +82,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
             is_primary: Whether this server becomes active first. Set it on exactly one of the two servers.
             pulse: The heartbeat interval and timeout.
             waiting: The maximum number of unanswered requests. Further requests are dropped.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ options for the listening sockets.
             peer_options: ZeroMQ options for the socket that connects to ``peer``.
@@ -171,7 +171,7 @@ class _BinaryStarClient(Handle[list[bytes]]):
             endpoints: The ``clients`` addresses of both servers, the primary first.
             timeout_s: How long each attempt waits for the reply.
             tries: The maximum number of attempts per request.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

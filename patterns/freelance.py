@@ -68,7 +68,7 @@ class _FreelanceClient(Handle[list[bytes]]):
             tries: The maximum number of attempts per request.
             at_once: How many servers each attempt is sent to. The first reply wins.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -148,7 +148,7 @@ class _FreelanceServer(Listener[FreelanceRequest]):
             endpoint: The address at which to listen.
             public_endpoint: The address that clients use, if it differs. Only clients with a ROUTER socket need it.
             waiting: The maximum number of unanswered requests. Further requests are dropped.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -111,7 +111,7 @@ class _NumberedPublisher(Listener[None]):
             keeps_last: Whether a new subscriber first gets the last message of each topic.
             kept_bytes: The size of the buffer of recent messages for retransmission.
             heartbeat_s: The interval between two heartbeats.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -194,7 +194,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             from_first: Whether to also receive earlier messages that the publisher still has.
             pulse: The heartbeat interval and timeout.
             window_bytes: The size limit of the unread messages of each topic.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -74,7 +74,7 @@ class _LazyPirateClient(Handle[list[bytes]]):
             timeout_s: How long each attempt waits for the reply.
             tries: The maximum number of attempts per request.
             is_numbered: Whether to send request ids. Disable it if the server supports only a plain REQ envelope.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -69,7 +69,7 @@ class _MajordomoBroker(QueueHandle):
         """Create a broker.
 
         Args:
-            endpoint: The address at which to listen for clients and workers of both protocol versions.
+            endpoint: The address at which to listen for clients and workers, which may use protocol version 1 or 2.
             pulse: The heartbeat interval and timeout.
             limits: When to drop a request, or to consider a busy worker lost.
             max_frame_bytes: The size limit of a frame.
@@ -111,7 +111,7 @@ class _MajordomoWorker(WorkerHandle):
             service: The name of the service that this worker offers.
             version: The protocol version, which must match the clients'. Version 2 adds ``send_part``.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
@@ -157,7 +157,7 @@ class _MajordomoClient(Handle[list[bytes]]):
             version: The protocol version, which must match the workers'. Version 2 adds streamed replies.
             timeout_s: How long each attempt waits for the reply, or for the reply's next part.
             tries: The maximum number of attempts per request.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -240,7 +240,7 @@ class _ParanoidPirateWorker(WorkerHandle):
         Args:
             endpoint: The queue's ``workers`` address, or the address of a pipeline.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

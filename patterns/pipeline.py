@@ -73,7 +73,7 @@ class _Pipeline(Listener[TaskDone]):
             work_s: The time limit of a task, after which its worker counts as lost and the task is reassigned.
             tries: The maximum number of workers that one task is assigned to.
             pulse: The heartbeat interval and timeout.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -101,7 +101,7 @@ class SharedClient:
             endpoint: The address of a REP socket, or of a server that echoes the request's envelope.
             timeout_s: How long each attempt waits for the reply.
             tries: The maximum number of attempts per request.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

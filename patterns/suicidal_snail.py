@@ -124,7 +124,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             newest: Whether to keep only the newest unread message per topic and publisher.
             max_delay_s: The subscriber fails if a message is read more than this many seconds late.
             waiting: The subscriber fails if more than this many messages are unread.
-            codec: Makes each message one value instead of frames: ``"json"``, ``"msgpack"``, a type or ``Json(type)``.
+            codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.

@@ -468,7 +468,7 @@ class Agent:
     async def join_group(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
     ) -> None:
-        """Subscribe to a group (topic). Returns when every known node sends the group's messages here.
+        """Subscribe to a group (topic). Returns when all known nodes have learned of the subscription.
 
         Joining again replaces the options. Each join can ask for earlier messages that publishers have retained.
         These arrive first, with ``message.retained`` set. New messages follow without a gap or a duplicate.

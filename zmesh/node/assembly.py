@@ -434,7 +434,7 @@ class Node:
         self._tasks.supervise("certificate renewal", renew)
         if not self.config.client:
             self._tasks.supervise("disk space check", self._watch_disk)
-        # The certificate check excludes simulated nodes, which have no certificate.
+        # Simulated nodes have no certificate, and keep no inventory.
         if not self.config.client and identity.certificate:
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:

@@ -856,7 +856,7 @@ class Groups:
 
 # Once a node has this many topics, it refuses subscriptions that would create another topic.
 MAX_TOPICS_FOR_PEERS: Final = 10_000
-# After evicting idle topics, the publisher allows at least this many new topics before its next routine cleanup.
+# The publisher routinely evicts idle topics. At least this many topics are created between two such evictions.
 SPARE_TOPICS: Final = 5000
 # The publisher remembers the next message number of this many evicted topics, so that their numbering can continue. The
 # limit matches ``MAX_TOPICS_PER_PEER``, the number of topics that a subscriber tracks for each publisher.

@@ -391,7 +391,7 @@ class PublishedTopic(SendQueue):
     def flush_into(self, batch: FlushBatch) -> bool:
         """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
 
-        Returns False if the frame must still be sent or delivered locally. The caller must then call ``end_tick``.
+        Returns False if the frame was not added, or if local agents need it too. The caller then calls ``end_tick``.
 
         The fast path matters to programs with many topics, such as one per sensor, where each frame has one message.
         """
@@ -465,7 +465,7 @@ class PublishedTopic(SendQueue):
     def _refill(self) -> None:
         credit = self._credit
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        # Wake any waiting tasks. ``_ticket`` is a cheap pre-check: it is 0 if no sender has ever waited for credit.
+        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 

@@ -266,7 +266,7 @@ class Link(FrameOutbox):
         try:
             is_sent = self.transport.send(parts)
             if not is_sent:
-                # The frame is sent when the connection is up.
+                # The frame will be sent later, once the connection is up.
                 self.connection.open()
         finally:
             self.connection.last_used = now = self._clock()

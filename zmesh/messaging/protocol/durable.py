@@ -557,7 +557,7 @@ class DurableSender:
         )
 
     def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
-        """Resend the unacknowledged messages of a node whose session has ended. They may not have arrived."""
+        """Resend the unacknowledged messages to a node whose session has ended. They may not have arrived."""
         node = self._nodes.get(node_id)
         if node is None:
             return ()

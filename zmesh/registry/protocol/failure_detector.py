@@ -40,8 +40,8 @@ MIN_WINDOW: Final = 10
 RECENT: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This placeholder sequence number means that no heartbeat has arrived yet. It cannot be -2: a poll has the number -1,
-# and would look like the next heartbeat in sequence.
+# This placeholder sequence number means that no heartbeat has arrived yet. An unscheduled heartbeat (a poll) has the
+# number -1. If this placeholder were -2, a poll would look like the next heartbeat in sequence.
 NONE_YET: Final = -3
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near

@@ -333,7 +333,7 @@ class Shard:
         self.remove(key, [item.dot for item in self._items_of(key).alike(kind, name)])
 
     def delete(self, key: str) -> None:
-        """Remove all local items of a key."""
+        """Remove all items of a key that this replica has seen, whichever replica wrote them."""
         self.remove(key, list(self.items(key)))
 
     def expire(self, now_ms: int) -> list[str]:

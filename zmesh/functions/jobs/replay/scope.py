@@ -226,7 +226,10 @@ class Scope:
         return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
-        """Queue a write of an operation's progress (``data``) and argument changes, for a later attempt to resume."""
+        """Queue a write of an unfinished operation's progress (``data``), so that the next attempt can resume it.
+
+        The operation's changes to its arguments are recorded too.
+        """
         self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
@@ -241,7 +244,7 @@ class Scope:
         return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
 
     def is_replaying(self) -> bool:
-        """Whether the history has an operation that the code has yet to reach. Any thread may call this."""
+        """Whether the history has an operation that the replay has not reached yet. Any thread may call this."""
         if not self._is_set_up:
             return False
         history = self._history

@@ -42,8 +42,8 @@ from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 
 logger = logging.getLogger("zmesh.jobs")
-# When a synchronous step times out, its thread keeps running and may still modify the step's arguments. Each job or
-# step watches at most this many such steps for changes, because each one slows every operation.
+# When a synchronous step times out, its thread keeps running and may still modify the step's arguments. Checking for
+# those changes slows every later operation, so each scope checks at most this many timed-out steps.
 MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
