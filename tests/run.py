@@ -78,9 +78,8 @@ def main(part, *arguments):
     computing, real_time = files_of(part)
     with tempfile.TemporaryFile("w+") as log:
         check = ["make", "--no-print-directory", "check"] if part == "quick" else ["true"]
-        workers = max(CORES - 1, 1) if part == "quick" else CORES  # the checks need a core too
         with subprocess.Popen(check, stdout=log, stderr=log) as checking:
-            outcomes = pytest("tests that compute", f"{markers} and computes", workers, [*computing, *arguments])
+            outcomes = pytest("tests that compute", f"{markers} and computes", CORES, [*computing, *arguments])
         log.seek(0)
         if checks := log.read():
             print(f"\n== lint and types\n{checks}", end="", flush=True)
