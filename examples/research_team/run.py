@@ -62,8 +62,7 @@ async def main(port: str = "8000") -> None:
     if "OPENAI_BASE_URL" not in os.environ:
         print("OPENAI_BASE_URL is not set, so the agents use a scripted model instead of a real one.")
         model = ThreadingHTTPServer(("127.0.0.1", 0), ScriptedModel)
-        # Suppress the traceback that the server prints when a killed node drops its connection.
-        model.handle_error = lambda *_: None
+        model.handle_error = lambda *_: None  # Print no traceback when a killed node drops its connection.
         threading.Thread(target=model.serve_forever, daemon=True).start()
         os.environ.update(OPENAI_BASE_URL=f"http://127.0.0.1:{model.server_port}/v1", OPENAI_MODEL="scripted")
     os.environ.setdefault("OPENAI_API_KEY", "unused")
