@@ -329,7 +329,7 @@ def test_what_a_lost_share_has_signed_is_void_but_for_what_the_founder_confirms(
         machines.vault.authority()
 
 
-def test_taking_one_share_back_leaves_what_another_has_signed_as_it_is(machines, tmp_path):
+def test_ending_one_delegation_keeps_the_decisions_of_another_delegate(machines, tmp_path):
     machines.share()
     machines.desk.administration().give_authority("laptop", machines.certificates(), NOW)
     machines.tell(machines.desk)
@@ -341,7 +341,7 @@ def test_taking_one_share_back_leaves_what_another_has_signed_as_it_is(machines,
     machines.tell(machines.laptop)
     outcome = machines.desk.administration().take_authority("vault", there, NOW)
     assert ([ruling.name for ruling in outcome.rulings], outcome.must_join_again) == (["vault"], ())
-    assert machines.desk.rulings().policy.order == order
+    assert machines.desk.rulings().policy.order == replace(order, number=order.number + 1)
 
 
 def test_revoking_a_machine_twice_revokes_no_other_that_was_reinstated(machines):
@@ -521,31 +521,116 @@ def test_a_share_that_is_taken_back_signs_no_more_policies_and_its_last_one_stay
     assert machines.laptop.rulings().policy.order.text == OPEN
 
 
-@pytest.mark.parametrize("is_dated_ahead", [False, True])
-def test_a_former_delegates_policy_that_the_root_missed_can_be_replaced(machines, is_dated_ahead):
+STRICT = b'[everyone]\nmay.publish-to = ["news"]\n'
+
+
+def miss_delegates_policy(machines, signed_ms=NOW + HOUR_MS):
+    """Let the delegate sign a policy that reaches the laptop, but not the root CA."""
     machines.share()
+    machines.vault.administration().put_policy(STRICT, (), signed_ms, is_observed=False)
+    machines.tell(machines.vault, machines.laptop)
+
+
+@pytest.mark.parametrize("signed_ms", [NOW + HOUR_MS, NOW + YEAR_MS])
+def test_a_former_delegates_policy_survives_restarts_until_another_is_applied(machines, signed_ms):
+    other_process = machines.laptop.open_rulings()
+    miss_delegates_policy(machines, signed_ms)
+    desk = machines.desk.administration()
+    desk.take_authority("vault", machines.certificates(), NOW + DAY_MS)
+    machines.tell(machines.desk, machines.laptop)
+    for _ in range(2):
+        restarted = machines.laptop.open_rulings()
+        assert restarted.policy.order.text == STRICT
+        restarted.store()
+    assert restarted.policy.data in other_process.refresh()
+    machines.tell(machines.laptop, machines.desk)
+    assert machines.desk.open_rulings().policy is None
+
+    applied = desk.put_policy(OPEN, (), NOW + DAY_MS + 1, is_observed=False)
+    machines.tell(machines.desk, machines.laptop)
+    restarted.refresh()
+    assert restarted.policy.order == restarted.reopened().policy.order == applied
+
+
+@pytest.mark.parametrize("signed_ms", [NOW + HOUR_MS, NOW + YEAR_MS])
+@pytest.mark.parametrize("actions", [["take_authority"], ["revoke"], ["take_authority", "revoke"]], ids="+".join)
+def test_ending_a_delegation_replaces_a_policy_that_the_root_missed(machines, actions, signed_ms):
+    machines.desk.administration().put_policy(OPEN, (), NOW, is_observed=False)
+    miss_delegates_policy(machines, signed_ms)
+    desk = machines.desk.administration()
+    for days, action in enumerate(actions, 1):
+        getattr(desk, action)("vault", machines.certificates(), NOW + days * DAY_MS)
+    machines.tell(machines.desk, machines.laptop)
+    restarted = machines.laptop.open_rulings()
+    assert restarted.policy.order.text == OPEN
+    assert restarted.digest == machines.desk.open_rulings().digest
+
+
+@pytest.mark.parametrize("subject", ["holder", "fingerprint"])
+def test_a_replayed_policy_does_not_replace_that_of_a_former_delegate(machines, subject):
+    old = signed_policy(machines, at_ms=NOW + DAY_MS - 1)
+    miss_delegates_policy(machines)
+    running = machines.laptop.open_rulings()
+    keys = getattr(running.policy.signer, subject)
+    ruling = replace(running.in_force()[0], subject=keys, number=2, standing=Standing.REVOKED, at_ms=NOW + DAY_MS)
+    assert running.merge([encode_ruling(ruling, *machines.desk.authority().sign_ruling(signed_part(ruling)))], fail)
+    running.store()
+    for rulings in (running, running.reopened()):
+        assert rulings.merge([old], fail) == ()
+        assert rulings.policy.order.text == STRICT
+
+
+def test_ending_one_delegation_does_not_undo_the_newer_policy_of_another_delegate(machines):
     desk = machines.desk.administration()
     desk.put_policy(OPEN, (), NOW, is_observed=False)
-    signed_ms = NOW + (DAY_MS if is_dated_ahead else 1)
-    machines.vault.administration().put_policy(b"", (), signed_ms, is_observed=False)
-    running = machines.laptop.open_rulings()
-    running.merge(machines.vault.open_rulings().data(), fail)
-    desk.take_authority("vault", machines.certificates(), NOW + 2)
-    running.merge(machines.desk.open_rulings().data(), fail)
-    running.store()
-    assert running.policy.order.by == "vault"
-    assert running.reopened().policy is None
+    desk.give_authority("laptop", machines.certificates(), NOW)
+    miss_delegates_policy(machines)
+    desk.take_authority("laptop", machines.certificates(), NOW + DAY_MS)
+    machines.tell(machines.desk, machines.vault)
+    assert machines.vault.open_rulings().policy.order.text == STRICT
 
-    applied = desk.put_policy(OPEN, (), NOW + 3, is_observed=False)
+
+def test_a_root_that_has_lost_its_rulings_confirms_the_policy_of_a_delegate_that_it_revokes(machines):
+    miss_delegates_policy(machines)
+    (path,) = machines.home.glob("desk/*/rulings.msgpack")
+    path.unlink()
     root = machines.desk.open_rulings()
-    running.merge(root.data(), fail)
-    if is_dated_ahead:
-        assert running.policy.order.by == "vault"
-        running = running.reopened()
-        running.merge(root.data(), fail)
-    running.store()
-    assert running.digest == root.digest
-    assert running.reopened().policy.order == applied
+    root.merge([machines.vault.open_rulings().policy.data], fail)
+    root.store()
+    machines.desk.administration().revoke("vault", machines.certificates(), NOW + DAY_MS)
+    confirmed = root.reopened().policy
+    assert (confirmed.signer, confirmed.order.text) == (None, STRICT)
+
+
+def test_revoking_an_ordinary_machine_does_not_sign_the_policy_again(machines):
+    desk = machines.desk.administration()
+    applied = desk.put_policy(OPEN, (), NOW, is_observed=False)
+    desk.revoke("laptop", machines.certificates(), NOW + DAY_MS)
+    assert machines.desk.open_rulings().policy.order == applied
+
+
+@pytest.mark.parametrize("number", [2**62, 2**62 + 1, 2**63 - 2, 2**63 - 1])
+@pytest.mark.parametrize("kind", ["policy", "ruling"])
+def test_a_delegate_cannot_prevent_its_revocation_by_using_up_the_numbers(machines, kind, number):
+    machines.share()
+    sign = machines.vault.authority().sign_ruling
+    root = machines.desk.rulings()
+    if kind == "policy":
+        data = sign_policy(order_of(machines, number=number), sign)
+    else:
+        (delegation,) = (each for each in root.in_force() if each.name == "vault")
+        ruling = replace(delegation, number=number, standing=Standing.MEMBER, certificate=b"")
+        data = encode_ruling(ruling, *sign(signed_part(ruling)))
+    accepted = root.merge([data], fail)
+    root.store()
+
+    desk = machines.desk.administration()
+    desk.revoke("vault", machines.certificates(), NOW)
+    desk.put_policy(STRICT, (), NOW, is_observed=False)
+    machines.tell(machines.desk, machines.laptop)
+    assert accepts(machines.laptop, identity_of(machines.vault)) == "revoked"
+    assert machines.laptop.policy() == STRICT
+    assert bool(accepted) == (number <= 2**62)
 
 
 def test_machines_are_remembered_by_all_processes_of_a_home(machines):

@@ -36,6 +36,7 @@ from zmesh.security.protocol.amendments import (
 from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
 from zmesh.security.protocol.rulings import (
     DIGEST_MASK,
+    MAX_DELEGATE_NUMBER,
     CertifiedKeys,
     KeyNames,
     Ruling,
@@ -298,18 +299,29 @@ class Rulings:
             return self._book.add(signed)
 
     def _add_policy(self, data: bytes) -> bool:
-        """Add a policy, unless a newer one is known, or its signer has lost its delegation."""
+        """Add a policy if it replaces the current one, and return whether it does."""
         if self.policy is not None and data == self.policy.data:
             return False
         policy = self.read_policy(data)
         with self._lock:
-            if policy.signer is not None and not self._book.is_authority(policy.signer):
-                return False
-            if self.policy is not None and policy.rank() <= self.policy.rank():
+            if not self._replaces_current(policy):
                 return False
             self.policy = policy
             self.history.record(policy)
             return True
+
+    def _replaces_current(self, policy: SignedPolicy) -> bool:
+        if policy.signer is not None and policy.order.number > MAX_DELEGATE_NUMBER:
+            return False
+        if policy.signer is not None and not self._book.is_authority(policy.signer):
+            return False
+        current = self.policy
+        if current is None or policy.rank() > current.rank():
+            return True
+        # A former delegate may have chosen any number, so any policy signed since the delegation ended replaces its
+        # policy. Earlier policies do not, because a member could replay one to regain its permissions.
+        ended_ms = self._book.delegation_ended_ms(current.signer) if current.signer is not None else None
+        return ended_ms is not None and policy.order.at_ms >= ended_ms
 
     def read_policy(self, data: bytes) -> SignedPolicy:
         """Internal. Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
@@ -343,9 +355,23 @@ class Rulings:
             return ()
         seen = _stamp(self._path.stat())  # taken before reading, since the file may be replaced meanwhile
         stored = load(self._path, RulingsFile)
-        added = self.merge(stored.rulings, _damaged) if stored is not None else ()
+        records = stored.rulings if stored is not None else ()
+        added = self.merge(records, _damaged) + self._restore_policy(records)
         self._seen = seen
         return added
+
+    def _restore_policy(self, records: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Adopt the stored policy if there is no other, even if its signer's delegation has ended.
+
+        This machine accepted the policy while it was valid. Dropping it at a restart would allow everything.
+        """
+        data = next((record for record in records if record[:1] == POLICY_HEADER), None)
+        with self._lock:
+            if data is None or self.policy is not None:
+                return ()
+            self.policy = self.read_policy(data)
+            self.history.record(self.policy)
+            return (data,)
 
     def store(self) -> None:
         """Internal. Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""

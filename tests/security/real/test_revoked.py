@@ -256,6 +256,33 @@ async def test_while_the_founding_machine_is_away_another_one_admits_and_revokes
             mesh["vault"].invite()
 
 
+@pytest.mark.slow
+@in_loop
+async def test_a_node_enforces_a_former_delegates_policy_after_a_restart_until_it_is_replaced(tmp_path):
+    strict = b'[everyone]\nmay.publish-to = ["news"]\n'
+    async with machines(tmp_path, "desk", "vault", "lamp") as mesh:
+        await mesh["desk"].give_authority("vault")
+        await mesh.stop("desk")
+        await mesh["vault"].apply_policy(strict)
+        await mesh.stop("vault")
+        await mesh.stop("lamp")
+
+        desk = await mesh.start("desk")
+        await desk.take_authority("vault")
+        lamp = await mesh.start("lamp")
+        await until(lambda: [each.node_id for each in lamp.authority()] == ["desk"], "the delegation has ended")
+        await mesh.stop("lamp")
+        lamp = await mesh.start("lamp")
+        agent = await lamp.register_agent()
+        with pytest.raises(zmesh.Refused):
+            await agent.publish("orders", b"buy")
+
+        await until(lambda: sees(desk, "lamp"), "the lamp has rejoined")
+        status = await desk.apply_policy(strict.replace(b"news", b"orders"))
+        assert "lamp" in status.reach.reached
+        await agent.publish("orders", b"buy")
+
+
 @in_loop
 async def test_nobody_gets_the_name_of_a_machine_that_is_off_from_another_holder_of_the_authority(
     tmp_path: Path,

@@ -162,7 +162,7 @@ class Administration:
             raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
-        confirmed = self._confirm(names)
+        confirmed = self._confirm(names, now_ms)
         ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
         outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
         try:
@@ -401,20 +401,31 @@ class Administration:
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._read(certificates)
         names = _key_names(found.subject)
-        confirmed = self._confirm(names)
+        confirmed = self._confirm(names, now_ms)
         ruling = self._rule(found.subject, Standing.MEMBER, name, now_ms)
         return Outcome((ruling, *confirmed), self._orphans(names, members))
 
-    def _confirm(self, signer: KeyNames) -> list[Ruling]:
+    def _confirm(self, signer: KeyNames, now_ms: int) -> list[Ruling]:
         """Sign the rulings of this delegated CA again, since its own signatures are void without the delegation."""
         if self._authority.share is not None:
             return []
-        policy = self._rulings.policy
-        if policy is not None and policy.signer is not None and _is_same(policy.signer, signer):
-            self._sign_policy(replace(policy.order, number=policy.order.number + 1))
+        self._confirm_policy(signer, now_ms)
         theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
         in_force = self._rulings.in_force()
         return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
+
+    def _confirm_policy(self, signer: KeyNames, now_ms: int) -> None:
+        """Sign the current policy again if ``signer`` may have been a delegate.
+
+        The new signing time makes it replace any policy of that delegate which this machine has missed. The number
+        grows only by 1, so that a newer policy of another delegate stays in force.
+        """
+        policy = self._rulings.policy
+        if policy is None:
+            return
+        is_author = policy.signer is not None and _is_same(policy.signer, signer)
+        if is_author or self._rulings.ruling_on(signer) is not None:
+            self._sign_policy(replace(policy.order, number=policy.order.number + 1, at_ms=now_ms))
 
     def _counts(self, ruling: Ruling) -> bool:
         """False for roles that a delegated CA has given to a holder of the authority."""

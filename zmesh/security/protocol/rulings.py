@@ -21,6 +21,8 @@ from zmesh.security.protocol.chains import KEY_BYTES, NAME_PATTERN
 FINGERPRINT_BYTES: Final = 10  # 80 bits: short enough to read aloud, too long to find another key with the same one
 MAX_RULINGS: Final = 4096  # signed by the root CA key, and as many by all others: at most 3 MB of each kind
 MAX_NUMBER: Final = (1 << 63) - 1
+# Higher numbers are reserved for the root CA, so that it can always replace a delegate's ruling or policy.
+MAX_DELEGATE_NUMBER: Final = 1 << 62
 DIGEST_MASK: Final = (1 << 64) - 1
 
 _Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -167,9 +169,16 @@ class RulingBook:
 
     def is_authority(self, names: KeyNames) -> bool:
         """Whether a node still holds the authority that its certificate gives it, as far as this node knows."""
+        return self.delegation_ended_ms(names) is None
+
+    def delegation_ended_ms(self, names: KeyNames) -> int | None:
+        """Return the time of the root CA's ruling that ends this node's delegation, or None if there is none."""
         by_root = self._about.get(names.holder, {}).get(b"")
-        is_taken_back = by_root is not None and by_root.ruling.standing is not Standing.AUTHORITY
-        return not is_taken_back and not self._has_root_ruling(names.fingerprint, Standing.REVOKED)
+        if by_root is not None and by_root.ruling.standing is not Standing.AUTHORITY:
+            return by_root.ruling.at_ms
+        if self._has_root_ruling(names.fingerprint, Standing.REVOKED):
+            return self._about[names.fingerprint][b""].ruling.at_ms
+        return None
 
     def _has_root_ruling(self, name: bytes, standing: Standing) -> bool:
         by_root = self._about.get(name, {}).get(b"")
@@ -184,6 +193,8 @@ class RulingBook:
     def add(self, signed: SignedRuling) -> bool:
         """Add a ruling. Returns whether it is new."""
         if signed.signer is not None and not self.is_authority(signed.signer):
+            return False
+        if signed.signer is not None and signed.ruling.number > MAX_DELEGATE_NUMBER:
             return False
         known = self._about.get(signed.ruling.subject, {}).get(_signer(signed))
         if known is not None and _order(known) >= _order(signed):
