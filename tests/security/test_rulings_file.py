@@ -580,6 +580,20 @@ def test_a_replayed_policy_does_not_replace_that_of_a_former_delegate(machines, 
         assert rulings.policy.order.text == STRICT
 
 
+@pytest.mark.parametrize("is_signed_before", [False, True])
+@pytest.mark.parametrize("text", [OPEN, b""], ids=["dry-run", "empty"])
+def test_a_dry_run_or_an_old_removal_does_not_lift_a_former_delegates_policy(machines, text, is_signed_before):
+    miss_delegates_policy(machines)
+    desk = machines.desk.administration()
+    if is_signed_before:
+        desk.put_policy(text, (), NOW, is_observed=bool(text))
+    desk.take_authority("vault", machines.certificates(), NOW + DAY_MS)
+    if not is_signed_before:
+        desk.put_policy(text, (), NOW + DAY_MS, is_observed=True)
+    machines.tell(machines.desk, machines.laptop)
+    assert machines.laptop.open_rulings().policy.order.text == STRICT
+
+
 def test_ending_one_delegation_does_not_undo_the_newer_policy_of_another_delegate(machines):
     desk = machines.desk.administration()
     desk.put_policy(OPEN, (), NOW, is_observed=False)

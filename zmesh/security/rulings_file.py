@@ -318,7 +318,10 @@ class Rulings:
         current = self.policy
         if current is None or policy.rank() > current.rank():
             return True
-        # A former delegate may have chosen any number, so any policy signed since the delegation ended replaces its
+        # A dry run or a removal with a lower number must not lift restrictions that its signer has never seen.
+        if policy.order.is_observed or not policy.order.text:
+            return False
+        # A former delegate may have chosen any number, so a policy signed since the delegation ended replaces its
         # policy. Earlier policies do not, because a member could replay one to regain its permissions.
         ended_ms = self._book.delegation_ended_ms(current.signer) if current.signer is not None else None
         return ended_ms is not None and policy.order.at_ms >= ended_ms
