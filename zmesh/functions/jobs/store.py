@@ -63,6 +63,7 @@ from zmesh.functions.jobs.records import (
     unchanged,
     without_error,
     without_worker_fields,
+    write_record,
 )
 from zmesh.functions.jobs.retention import RETENTION_MS, RETENTION_RULE, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
@@ -576,6 +577,16 @@ class JobStore(ABC):
             return ()
         attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))
         return (put_attempt(self.keys.data(record), attempt),)
+
+    async def note_obstacle(self, job_id: str, reason: str) -> None:
+        """Show why a job that no worker runs is waiting. Only its status changes, and its next claim resets that."""
+        with suppress(NetworkError):  # The job may be gone, or the store may no longer accept this node.
+            record, status = await retry_until_available(self.read, job_id)
+            if not (record.has_ended or record.is_declined or record.worker in self._workers):
+                state = JobState.ASKING if record.question_id else JobState.QUEUED
+                value = write_record(replace(record, state=state, obstacle=reason, declined_by=()))
+                txn = Txn((unchanged(status.key, status.mod_revision),), (Put(status.key, value),))
+                await retry_until_available(self.strong.transact, txn, STORE_TIMEOUT_S)
 
     async def note_departure(self, worker: str) -> None:
         """Record that a worker is shutting down gracefully.

@@ -24,6 +24,10 @@ from zmesh.state.strong.access_check import JOB_ARGUMENTS
 POISON_CRASHES: Final = 2
 # One poison candidate keeps the next one waiting for at most this time.
 MAX_ISOLATION_S: Final = 30.0
+WAITS_AS_SUSPECT: Final = (
+    "the job is waiting for its turn after repeated crashes of its worker: it may have caused them, and a node starts "
+    f"one such job at a time, or one every {MAX_ISOLATION_S:g} s. Add workers to resume them sooner"
+)
 # If a claim takes longer than this, the other workers may have presumed the claiming worker dead.
 SLOW_CLAIM_S: Final = 0.5
 
@@ -180,7 +184,7 @@ class ClaimRequest:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
         # A job that need not wait keeps its slot, which a job with a lower priority would otherwise take.
         # The callback runs only if ``acquire`` suspends, which it can do even while ``locked()`` is false.
-        on_wait = self._loop.call_soon(self._release_slot)
+        on_wait = self._loop.call_soon(self._begin_waiting)
         await self._isolation.acquire()
         on_wait.cancel()
         self._isolation_timer = self._loop.call_later(MAX_ISOLATION_S, self.release_isolation)
@@ -188,9 +192,10 @@ class ClaimRequest:
             await self._context.slots.take()
             self.has_slot = True
 
-    def _release_slot(self) -> None:
+    def _begin_waiting(self) -> None:
         self.has_slot = False
         self._context.slots.leave()
+        self._context.tasks.spawn(self._store.note_obstacle(self._job_id, WAITS_AS_SUSPECT), "job obstacle")
 
     def release_isolation(self) -> None:
         """Let the next poison candidate run."""
