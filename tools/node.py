@@ -31,6 +31,7 @@ from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
+from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.command_server import serving_commands
 from zmesh.tools.framework.console import (
@@ -704,7 +705,7 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
             found, shortfall = await _all_of(command.run(context, **arguments))
     except NetworkError as error:
         typed = line.encode(errors="surrogateescape").decode(errors="backslashreplace")
-        return Report("error", [f"! {error}"], {"command": typed, "error": type(error).__name__, "text": str(error)})
+        return Report("error", [f"! {error}"], {"command": typed, "error": api_name_of(error), "text": str(error)})
     name = command.name.partition(" ")[0]
     lines = [line for report in found for line in report.lines] or ["nothing"]
     fields = [dict(report.fields) for report in found if report.event not in ("", UNREACHED)]

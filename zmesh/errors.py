@@ -20,6 +20,7 @@
     │   ├── PeerLost                the node was lost before it acknowledged or answered
     │   ├── RequestTimeout          no answer came before the deadline
     │   ├── MinorityPartition       too few nodes can be reached for the consistency level
+    │   │   └── StoreFull           the Raft store or etcd has no room for the write
     │   ├── LockLost                a write depends on a lock that is no longer held
     │   ├── ConcurrentWrites        several values of a key were written at the same time
     │   ├── MailboxFull             the agent's mailbox was full, and the message was dropped
@@ -66,6 +67,7 @@ __all__ = [
     "ProtocolViolation",
     "Refused",
     "RequestTimeout",
+    "StoreFull",
     "UnknownAgent",
     "UnknownFunction",
     "UnknownJob",
@@ -181,7 +183,7 @@ class RequestTimeout(PeerError):
 
 
 class MinorityPartition(PeerError):
-    """Too few nodes could be reached for the consistency level, or the store is full. Try again later.
+    """Too few nodes could be reached for the consistency level. Try again later.
 
     A write that raises this error may still have taken effect. Keys with weaker consistency levels remain available
     (docs/reference/state.md).
@@ -194,6 +196,15 @@ class MinorityPartition(PeerError):
     """
     has_user_timeout: bool = False
     """Whether the caller passed an explicit ``timeout_s``. If so, a job does not retry the call automatically."""
+
+
+class StoreFull(MinorityPartition):
+    """The Raft store or etcd has no room for the write. The message says how to free space.
+
+    The store has reached its budget, the voters' disks are full, or etcd has reached its quota. Only in the last two
+    cases may the write still have taken effect. Handlers of ``MinorityPartition`` catch this error too, since the write
+    succeeds again once there is room. A new job that the budget refuses raises ``BacklogFull`` instead.
+    """
 
 
 class LockLost(PeerError):

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
+from itertools import product
 
 import pytest
 
@@ -10,7 +11,10 @@ from tests.functions.jobs.test_jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import JobState
+from zmesh.functions.actors.host import _for_caller
 from zmesh.gateway.metrics import counted_jobs, exposition
+from zmesh.gateway.services.functions import Problem, problem_of
+from zmesh.node.clients.messages import Failure
 from zmesh.state.protocol.kv_store import Delete, KeyValueStore, Put, Txn, load_snapshot
 from zmesh.tools.admin.raft import raft_status
 from zmesh.tools.commands import doctor
@@ -119,12 +123,35 @@ async def test_strong_keys_and_actors_can_change_but_not_grow_in_a_full_store(me
         node.state.put("new", b"", consistency=zmesh.ConsistencyLevel.STRONG),
         node.remote(Note.resize, key="new")(1),
     ):
-        with pytest.raises(zmesh.MinorityPartition, match=REFUSAL):
+        with pytest.raises(zmesh.StoreFull, match=REFUSAL):
             await write
     for size in 5000, 1, 1000:
         await key.put(bytes(size))
         await resize(size)
     await key.delete()
+
+
+@simulated
+async def test_store_full_reaches_the_caller_of_an_actor_through_every_host(mesh):
+    nodes = [await mesh.node(name, store_limit_bytes=MIB) for name in "ab"]
+    for node in nodes:
+        await node.serve(Note)
+    await nodes[0].serve(hoard)
+    await fill(nodes[0])
+    for node in nodes:
+        await node.state.strong_usage()
+    for node, key in product(nodes, "uvwxyz"):
+        with pytest.raises(zmesh.StoreFull, match=REFUSAL):
+            await node.remote(Note.resize, key=key)(1)
+
+
+def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partition():
+    error = zmesh.StoreFull("no room")
+    assert isinstance(error, zmesh.MinorityPartition)
+    assert zmesh.http_status(error) == 503
+    assert problem_of(error) == Problem("MinorityPartition", "no room", error_type="StoreFull")
+    assert _for_caller(zmesh.StoreFull, "no room").error_type == "zmesh.MinorityPartition"
+    assert type(Failure.of(error).to_error()) is zmesh.StoreFull
 
 
 @simulated

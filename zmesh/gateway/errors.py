@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.errors import HandledElsewhere, NetworkError, Refused, http_status
+from zmesh.errors import HandledElsewhere, NetworkError, Refused, StoreFull, http_status
 
 # An overloaded gateway tells clients to retry after this many seconds, unless it has a better estimate.
 BUSY_S: Final = 1
@@ -56,6 +56,7 @@ _API_NAMES: Final[dict[type[NetworkError], str]] = {
     Unauthenticated: "NotLetIn",
     Overloaded: "TooMuch",
     KeyNotFound: "NoSuchKey",
+    StoreFull: "MinorityPartition",
 }
 _STATUSES: Final[dict[type[NetworkError], int]] = {Unauthenticated: 401, KeyNotFound: 404, ValueChanged: 412}
 

@@ -36,6 +36,7 @@ from zmesh.errors import (
     ProtocolViolation,
     Refused,
     RequestTimeout,
+    StoreFull,
     UnknownAgent,
 )
 from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, received_messages
@@ -69,6 +70,8 @@ INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
 RELAYED_ERRORS: Final = {
     f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
 }
+# ``StoreFull`` is relayed as ``MinorityPartition`` with these details, because callers before 0.7 know only that name.
+STORE_FULL_DETAILS: Final = b"StoreFull"
 # This is the longest timeout that fits in a record's TTL field after rounding.
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000
 FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
@@ -448,7 +451,8 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
     if error_type in RELAYED_ERRORS:
-        return RELAYED_ERRORS[error_type](error_text)
+        is_store_full = failure_details(reply.payload) == STORE_FULL_DETAILS
+        return StoreFull(error_text) if is_store_full else RELAYED_ERRORS[error_type](error_text)
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
     if is_expected:

@@ -22,6 +22,7 @@ from zmesh.errors import (
     PeerError,
     PeerLost,
     Refused,
+    StoreFull,
     UsageError,
 )
 from zmesh.state.protocol.kv_store import (
@@ -142,7 +143,7 @@ async def test_a_full_etcd_says_so_at_once_and_takes_writes_again_after_what_the
                 PeerError, match="etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm"
             ) as told:
                 await write_on()
-            assert isinstance(told.value, MinorityPartition)
+            assert isinstance(told.value, StoreFull)
             assert told.value.lacks_room
             with pytest.raises(PeerError, match="etcd is full"):
                 await one.grant(5.0, 3600.0, lambda: None)

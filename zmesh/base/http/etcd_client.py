@@ -32,6 +32,7 @@ from zmesh.errors import (
     NetworkError,
     PeerError,
     Refused,
+    StoreFull,
     UsageError,
 )
 
@@ -517,9 +518,9 @@ class NoUsers(PeerError):
     """The cluster has no users, and issues no tokens."""
 
 
-def _no_space(reply: str) -> MinorityPartition:
-    """A full etcd is an outage, like a full disk. The write that raises its alarm can still take effect."""
-    error = MinorityPartition(f"{reply}: etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm")
+def _no_space(reply: str) -> StoreFull:
+    """The write that raises its alarm can still take effect."""
+    error = StoreFull(f"{reply}: etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm")
     error.lacks_room = True
     return error
 

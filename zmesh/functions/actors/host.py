@@ -29,6 +29,7 @@ from zmesh.errors import (
     PeerLost,
     Refused,
     RequestTimeout,
+    StoreFull,
     UnknownAgent,
     UsageError,
 )
@@ -45,6 +46,7 @@ from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.messaging.pending_requests import STORE_FULL_DETAILS
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
@@ -205,7 +207,7 @@ class ActorHost:
         except InvalidArguments as error:
             raise InvalidArguments(str(error)) from None
         except MinorityPartition as error:
-            raise _for_caller(MinorityPartition, str(error)) from None
+            raise _for_caller(type(error), str(error)) from None
         except RequestTimeout:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time") from None
         except PeerLost as error:
@@ -313,7 +315,7 @@ class ActorHost:
         try:
             with await budget.admit(size, TIMEOUT_S) as refusal:
                 if refusal:
-                    return self._not_applied(call, MinorityPartition(refusal))
+                    return self._not_applied(call, StoreFull(refusal))
                 await state.save(self._runner.states, data)
         except LockLost:
             return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
@@ -357,4 +359,6 @@ class ActorHost:
 
 def _for_caller(kind: type[NetworkError], text: str) -> ExpectedError:
     """A reply that the caller raises as an error of this class, and not as ``HandlerFailed``."""
+    if kind is StoreFull:
+        return ExpectedError("zmesh.MinorityPartition", text, STORE_FULL_DETAILS)
     return ExpectedError(f"zmesh.{kind.__name__}", text)

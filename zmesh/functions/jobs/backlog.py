@@ -28,8 +28,8 @@ class LargeSpawns:
         """If the store is unavailable, all waiting spawns fail together, and not one timeout after another."""
         earlier = self._failure
         async with self._window.reserve(size):
-            if self._failure is not earlier:
-                raise MinorityPartition(str(self._failure))
+            if self._failure is not None and self._failure is not earlier:
+                raise type(self._failure)(str(self._failure))
             try:
                 yield
             except MinorityPartition as error:

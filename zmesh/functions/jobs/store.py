@@ -306,7 +306,7 @@ class JobStore(ABC):
                 raise BacklogFull(f"cannot submit a job of {self.function}: {refusal}")
             return False
         except MinorityPartition as error:
-            raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
+            raise type(error)(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
 
     async def _check_budget(self, job_id: str) -> None:
         """Raise ``BacklogFull`` if the store has no room for a retried or scheduled job."""

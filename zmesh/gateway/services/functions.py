@@ -17,7 +17,15 @@ import msgspec
 
 import zmesh
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
-from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    NetworkError,
+    RequestTimeout,
+    StoreFull,
+    UnknownAgent,
+    UnknownFunction,
+)
 from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
 
@@ -219,13 +227,15 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str  # such as UnknownAgent; ExpectedError for one that the function lists in ``raises``
     text: str  # a sentence
     path: str | None = None  # of a wrong argument, such as order.items[2].count
-    error_type: str | None = None  # the class of the exception that a function or a handler has raised
+    error_type: str | None = None  # the class of the exception that a function or a handler has raised, or StoreFull
 
 
 def problem_of(error: NetworkError) -> Problem:
     """An error as clients get it."""
     if isinstance(error, InvalidArguments):
         return Problem("InvalidArguments", str(error), path=error.path)
+    if isinstance(error, StoreFull):
+        return Problem(api_name_of(error), str(error), error_type="StoreFull")
     if not isinstance(error, HandlerFailed):
         return Problem(api_name_of(error), str(error))
     if error.is_expected:

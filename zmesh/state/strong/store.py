@@ -33,6 +33,7 @@ from zmesh.errors import (
     NetworkError,
     Refused,
     RequestTimeout,
+    StoreFull,
     UsageError,
 )
 from zmesh.security.crypto.sealing import MAGIC
@@ -279,7 +280,7 @@ class StrongStore(ABC):
                     with suppress(Refused):
                         before = await self.value(put.key, timeout_s)
                     if self.budget.is_growth(None if before is None else before.value, put.value):
-                        raise MinorityPartition(f"cannot write {put.key!r}: {refusal}; nothing was changed")
+                        raise StoreFull(f"cannot write {put.key!r}: {refusal}; nothing was changed")
             if ttl_s is None:
                 return await change(writer or self, txn.compares, txn.then, timeout_s, fence)
             return await self._commit_with_ttl(txn, timeout_s, fence, ttl_s, writer or self)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.loop import LoopThread
-from zmesh.errors import MinorityPartition, NetworkError, Refused
+from zmesh.errors import MinorityPartition, NetworkError, Refused, StoreFull
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.flow_control import LARGE_BYTES
 from zmesh.state.protocol.kv_codec import (
@@ -603,8 +603,12 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
 
 def _no_room(request: GroupRequest) -> MinorityPartition:
     names = sorted(request.failures)
-    error = MinorityPartition(
-        f"the Raft store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
+    # Members of all versions describe their failure only in words. It may also be a damaged disk.
+    full = [name for name in names if "disk is full" in request.failures[name]]
+    kind = StoreFull if full else MinorityPartition
+    example = (full or names)[0]
+    error = kind(
+        f"the Raft store cannot write on {', '.join(names)}. On {example}: {request.failures[example]}; {UNKNOWN}"
     )
     error.lacks_room = len(request.data) > LARGE_BYTES
     return error
