@@ -41,6 +41,8 @@ GRACE_S = 5.0
 POLL_S = 0.01
 NEED_ROOT = {"namespaces", "small_disk"}  # fixtures
 WATCHED_FILES = ("socket:", "pipe:", "anon_inode:")  # plus regular files below the test's own directory
+# Starlette reads files in AnyIO's pool, which belongs to the process and keeps its idle threads for 10 s.
+POOLED_THREAD = "AnyIO worker thread"
 
 # The programs under test inherit both: a shell that runs the tests in the background has them ignore SIGINT, and with
 # this variable each of hundreds of processes would compile again what it imports.
@@ -156,7 +158,7 @@ class _OpenResources:
 
     def __init__(self) -> None:
         self.files = _open_files()
-        self.threads = set(threading.enumerate())
+        self.threads = {thread for thread in threading.enumerate() if thread.name != POOLED_THREAD}
         self.children = _children()
         self.contexts = {context for context in _contexts if not context.closed}
         self.registered = direct_descriptors | locked_descriptors  # a forked child loses whatever has these numbers
