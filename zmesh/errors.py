@@ -81,6 +81,11 @@ __all__ = [
 class NetworkError(Exception):
     """The base class of all exceptions that zmesh defines."""
 
+    is_outage_timeout: bool = False
+    """Internal. Whether the user's timeout ran out during an outage. A job that lets such an error escape waits."""
+    lost_workers: int = 0
+    """Internal. How many workers the call lost during that outage."""
+
 
 class UsageError(NetworkError):
     """The calling code, the configuration or the machine's setup is wrong."""

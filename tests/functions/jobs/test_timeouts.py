@@ -1,6 +1,8 @@
 """A timeout that the user has set ends a job's wait during an outage."""
 
 import asyncio
+import contextlib
+import dataclasses
 
 import pytest
 
@@ -141,7 +143,7 @@ STORE_CALLS = {
 
 @pytest.mark.parametrize("how", STORE_CALLS)
 @on_rig
-async def test_a_step_is_repeated_after_an_outage_of_the_store_only_without_a_timeout(rig, how):
+async def test_a_job_outlasts_an_outage_of_the_store_unless_it_waits_for_a_result_with_a_timeout(rig, how):
     async def use_store(context: zmesh.Context) -> None:
         await asyncio.sleep(1.0)
         await STORE_CALLS[how](context.network)
@@ -155,7 +157,96 @@ async def test_a_step_is_repeated_after_an_outage_of_the_store_only_without_a_ti
     await asyncio.sleep(15.0)
     await rig.store.start()
     rig.job = await rig.store.call(lambda: rig.store.network.jobs.get("job", rig.job.id))
-    if how == "default":
-        await rig.do("result", 30.0)
+    if how == "result":
+        assert (await rig.until(JobState.FAILED)).error_type == "RequestTimeout"
     else:
-        assert (await rig.until(JobState.FAILED)).error_type in ("MinorityPartition", "RequestTimeout")
+        await rig.do("result", 30.0)
+        attempts = [attempt.error_type for attempt in await rig.do("attempts")]
+        assert attempts == ([""] if how == "default" else ["MinorityPartition", ""])
+
+
+# -- errors that escape the job ----------------------------------------------------------------------------------------
+
+
+async def in_group(context, remote):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(context.step(remote(render, timeout_s=8), 6))
+    return task.result()
+
+
+ESCAPING = {how: CALLS[how] for how in ("step", "call", "stream", "map", "name")} | {"group": in_group}
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("away_s", [23.0, 5.0])  # After 5 s, the rest of the timeout is too short for the call.
+@pytest.mark.parametrize("how", ESCAPING)
+@on_rig
+async def test_a_job_that_lets_the_error_of_an_outage_escape_waits_and_repeats_no_step(rig, how, away_s):
+    async def job(context: zmesh.Context) -> str:
+        await context.step(rig.tell, "before")
+        return await context.step(rig.tell, await ESCAPING[how](context, context.network.remote))
+
+    await rig.start(job)
+    await asyncio.sleep(away_s)
+    assert "the job is waiting to" in (await rig.do("status")).obstacle
+    await serve(rig.store, frames if how == "stream" else render)
+    assert (await rig.do("result", 25.0), rig.effects) == ("rendered", ["before", "rendered"])
+
+
+@pytest.mark.parametrize("how", ["undo", "own error", "raises", "unstorable"])
+@on_rig
+async def test_a_job_fails_if_it_has_acted_on_the_error_or_cannot_be_repeated(rig, how):
+    async def job(context: zmesh.Context) -> str:
+        await context.step(rig.tell, "reserve")
+        if how == "unstorable":
+            with contextlib.suppress(TypeError):
+                await context.step(object)
+        try:
+            return await context.step(context.network.remote(render, timeout_s=3), 0)
+        except zmesh.UnknownFunction as error:
+            if how == "undo":
+                await context.step(rig.tell, "release")
+            if how == "own error":
+                raise LookupError from error
+            raise
+
+    await rig.start(job, raises=(zmesh.UnknownFunction,) if how == "raises" else ())
+    assert (await rig.until(JobState.FAILED)).starts == 1
+
+
+@on_rig
+async def test_a_job_whose_call_keeps_killing_its_worker_fails_although_it_has_a_timeout(rig):
+    async def deadly() -> None:
+        rig.tell("called")
+        await asyncio.Event().wait()
+
+    async def job(context: zmesh.Context) -> None:
+        await context.step(context.network.remote(deadly, timeout_s=4))
+
+    await rig.start(job, settings={"durable_attempts": 3})
+    other = await rig.mesh.node("other", voter=False)
+    for number in range(3):
+        await serve(other, deadly)
+        await rig.mesh.until(lambda number=number: len(rig.effects) > number, 10.0)
+        await other.start()
+        status = await rig.until(JobState.QUEUED if number < 2 else JobState.FAILED)
+    assert status.starts == 3
+
+
+@on_rig
+async def test_a_job_does_not_repeat_a_call_that_may_have_changed_an_actor(rig):
+    @zmesh.actor
+    @dataclasses.dataclass
+    class Account:
+        @zmesh.function
+        async def charge(self) -> None:
+            await asyncio.sleep(7.0)
+
+    async def job(context: zmesh.Context) -> None:
+        await context.step(context.network.remote(Account.charge, key="ada", timeout_s=8))
+
+    await rig.start(job)
+    await asyncio.sleep(3.0)
+    await serve(rig.store, Account)
+    status = await rig.until(JobState.FAILED)
+    assert (status.error_type, status.starts) == ("RequestTimeout", 1)

@@ -190,8 +190,14 @@ class LocalCalls:
                 to, payload, **self._shortened(self._request_options, began), **self._label(payload)
             )
         except NetworkError as error:
-            raise self._explained(error, to) from None
+            raise self._blame_outage(self._explained(error, to)) from None
         return self._read(answer.payload)
+
+    def _blame_outage(self, error: Exception) -> Exception:
+        """Mark the timeout of a call that had only the rest of its time, if a job may safely make the call again."""
+        if isinstance(error, RequestTimeout) and "timeout_s" in self.options and not RESTARTS_TIMEOUT.get():
+            error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
+        return error
 
     async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
         if self._call_refusal:
@@ -203,6 +209,7 @@ class LocalCalls:
         agent = self._functions.caller()
         began = self._functions.clock()
         has_discovered = False
+        has_waited = False
         while True:
             items = agent.stream(to, payload, **options, **self._label(payload))
             try:
@@ -223,10 +230,11 @@ class LocalCalls:
             if retry_options is None:
                 if items.count or not isinstance(failure, UnknownAgent):
                     try:
-                        raise failure from None
+                        raise (self._blame_outage(failure) if has_waited else failure) from None
                     finally:
                         del failure, items  # The traceback keeps this frame, and that of the reader.
                 await retry_in_job(self, failure, to, self._functions.clock() - began, self._check_served)
+                has_waited = True
             has_discovered = retry_options is not None
             options = retry_options or self._shortened(self._stream_options, began)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import is_cancelled
-from zmesh.base.process.tracebacks import release_locals
+from zmesh.base.process.tracebacks import causes_of, release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
@@ -135,6 +136,7 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
+        self._earlier_crashes = record.crashes
         # ``_root`` will run the function's operations and manage the job's concurrency slot. Hold the slot here until
         # ``_root`` is created.
         self._root: Scope | None = None
@@ -443,14 +445,19 @@ class Execution(JobInvocation):
             record, "failed", error_type=error_type, error_text=text, traceback=traceback
         )
         writes += attempt_writes
+        waits = is_unrecorded or is_store_outage(error)
+        if isinstance(error, NetworkError) and error.is_outage_timeout and not isinstance(error, server.raises):
+            # The job's call may be what crashes its workers, so their losses add up from one attempt to the next.
+            record = replace(record, crashes=self._earlier_crashes + error.lost_workers)
+            waits = may_retry and record.crashes < self._context.max_crashes
         # These errors are not the job's fault, so they do not use up a retry.
-        if is_unrecorded or is_store_outage(error):
+        if waits:
             wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
             obstacle = "" if is_unrecorded else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
             await self._claim.requeue(waiting, *writes)
             return
-        record = replace(record, error_type=error_type, error_text=text, details=None)
+        record = replace(record, error_type=error_type, error_text=text, details=None, crashes=0)
         has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
         is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
         if isinstance(error, server.raises) and not is_final:
@@ -632,6 +639,11 @@ class Execution(JobInvocation):
         return self._scope().take_key(name)
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
+        # A step in an ``except`` or ``finally`` block may undo earlier steps, so a job that runs one must not continue
+        # after the outage as if nothing had happened.
+        for handled in causes_of(sys.exception()):
+            if isinstance(handled, NetworkError):
+                handled.is_outage_timeout = False
         return self._scope().start(StepOperation(self, step))
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:

@@ -19,6 +19,7 @@ class _UserTimeoutMarker(AbstractContextManager[object, None]):
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, MinorityPartition):
             error.has_user_timeout = True
+            error.is_outage_timeout = True
 
 
 # Every read and write enters one of these context managers. They have no state, so all operations share them.

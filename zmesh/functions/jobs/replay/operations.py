@@ -78,10 +78,7 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 
 
 def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
-    """Return whether ``error`` is an outage of the Raft store that a job should wait out.
-
-    A job does not wait if the user gave the failed call an explicit timeout.
-    """
+    """Whether ``error`` is an outage of the Raft store, and the user has set no timeout for the failed call."""
     return isinstance(error, MinorityPartition) and not error.has_user_timeout
 
 
@@ -119,6 +116,8 @@ class Outage:
         if self._left_s <= 0:
             if isinstance(self._first_error, MinorityPartition):
                 self._first_error.has_user_timeout = True
+            self._first_error.is_outage_timeout = True
+            self._first_error.lost_workers = self._lost_workers
             raise self._first_error from None
 
     def end(self) -> None:
