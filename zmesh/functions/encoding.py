@@ -53,6 +53,7 @@ __all__ = [
     "payload_as_json",
     "read_untyped",
     "reader_of",
+    "reduce_to_declared",
     "unpack",
     "write",
     "write_in_order",
@@ -154,6 +155,18 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
     return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
 
 
+def reduce_to_declared(kind: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
+    """The value with only its declared fields. One warning for each class names the fields that are dropped."""
+    dropped: declared.Dropped = {}
+    reduced = declared.as_in_schema(kind, value, dropped, as_json)
+    for (cls, declared_cls), fields in dropped.items():
+        if fields and warns:
+            name = "dict" if cls is dict else classes.full_name(cls)
+            reason = "JSON and the gateway's replies have only the declared fields. Declare these to keep them"
+            warn_once(classes.describe_loss(name, declared_cls, fields, reason))
+    return reduced
+
+
 def _warn_of_guesses(reader: Reader, value: object) -> None:
     """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins."""
     for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
@@ -187,8 +200,8 @@ class Writer:
         if self._has_clock_times:
             self.quickly = self.write
 
-    def write(self, value: object, as_json: bool = False, *, declared_only: bool = False) -> bytes:
-        """Raises ``Mismatch``."""
+    def write(self, value: object, as_json: bool = False, *, declared_only: bool = False, warns: bool = True) -> bytes:
+        """Raises ``Mismatch``. Pass ``warns=False`` for JSON that is discarded if it lacks any field."""
         try:
             if not as_json:
                 data = self._write_msgpack(value)
@@ -197,7 +210,7 @@ class Writer:
                 if self._has_clock_times:
                     wire.check_offsets(value)
                 return data
-            data = self.write_declared(value)
+            data = self.write_declared(value, warns=warns)
             if b"null" in data:
                 checks.check_finite(self._type, value)
         except RecursionError:
@@ -232,9 +245,9 @@ class Writer:
         """``whole`` is the value's MessagePack. It is kept if possible, because it names the members of unions."""
         if not self._has_serializers and declared.is_as_declared(self._type, value, enters_models=True):
             return whole
-        return write(declared.as_in_schema(self._type, value, as_json=False))
+        return write(reduce_to_declared(self._type, value, as_json=False))
 
-    def write_declared(self, value: object) -> bytes:
+    def write_declared(self, value: object, *, warns: bool = True) -> bytes:
         """JSON with only the declared fields. Unlike ``write``, it writes NaN as null. Raises ``Mismatch``."""
         if not self._has_serializers:
             with suppress(Mismatch):  # the cause may be a field that is left out
@@ -242,7 +255,7 @@ class Writer:
                 if graph.RECORDS not in self._type.traits or declared.is_as_declared(self._type, value):
                     return data
         try:
-            return write(declared.as_in_schema(self._type, value), as_json=True)
+            return write(reduce_to_declared(self._type, value, warns=warns), as_json=True)
         except RecursionError:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         except (ValueError, TypeError) as error:

@@ -84,7 +84,8 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
             properties[field.name]["description"] = descriptions[field.name]
         if field.name in defaults:
             with suppress(Mismatch, RecursionError):  # only a default that a caller could send
-                decoded = Decoded(write(as_in_schema(field.type, defaults[field.name]), as_json=True), is_json=True)
+                default = as_in_schema(field.type, defaults[field.name], dropped={})
+                decoded = Decoded(write(default, as_json=True), is_json=True)
                 Loader(decoded).load_whole(field.type, decoded.value)
                 properties[field.name]["default"] = decoded.value
     required = [field.name for field in fields if field.is_required]

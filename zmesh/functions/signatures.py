@@ -32,13 +32,13 @@ from zmesh.functions.encoding import (
     is_json,
     name_of,
     reader_of,
+    reduce_to_declared,
     write,
 )
 from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.values import graph, wire
 from zmesh.functions.values.checks import check_constraints
 from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.declared import as_in_schema
 from zmesh.functions.values.resolver import evaluated, resolve, with_field_info, without_aliases
 
 MAX_DESCRIBED_BYTES: Final = 1_000_000  # other nodes discard a description of more than 1 MiB
@@ -243,7 +243,7 @@ class Signature:
 
     def arguments_as_json(self, arguments: Mapping[str, Any]) -> bytes:
         """Checked arguments, with only their declared fields. Raises ``Mismatch``."""
-        return write(as_in_schema(self._recorded_arguments.type, arguments), as_json=True)
+        return write(reduce_to_declared(self._recorded_arguments.type, arguments), as_json=True)
 
     def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:
         """Encode checked arguments for a job's history, with the values of default factories. Raises ``Mismatch``."""

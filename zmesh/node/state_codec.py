@@ -107,7 +107,7 @@ class TypedCodec(ValueCodec):
         """The value as JSON, or None if a reader would get another value than from ``packed``."""
         if graph.ARRAYS not in self._reader.type.traits:
             with suppress(Mismatch):
-                data = self._writer.write(value, as_json=True)
+                data = self._writer.write(value, as_json=True, warns=False)
                 if len(data) <= VALUE_BYTES and self._is_exact(self._read(data, as_json=True), packed):
                     return data
         return None

@@ -22,6 +22,7 @@ import zmesh
 from tests.gateway.support.simulated import at_desk
 from tests.support.typed_values import from_json, refusal, sent, signature_for
 from zmesh.functions.encoding import as_json, reader_of
+from zmesh.node.state_codec import TypedCodec
 from zmesh.patterns import Json
 from zmesh.patterns.machine.codec import codec_of
 
@@ -238,6 +239,36 @@ def test_json_of_a_converted_value_has_only_declared_fields(kind, value):
     assert json_of(kind, {"error": "gone"}) == {"error": "gone"}
 
 
+@pytest.mark.parametrize("declared_only", [False, True], ids=["JSON", "gateway"])
+@pytest.mark.parametrize("kind", [User, Model, TypedDict("Login", {"login": str})])
+@pytest.mark.parametrize("value", [ADA, BOB, {"login": "ada", "secret": "hash"}])
+def test_one_warning_names_the_fields_and_keys_that_are_not_declared(kind, value, declared_only, warned):
+    signature = signature_for(list[kind], default=[value])
+    signature.describe()
+    signature.write_result(({"login": "ada"},), not declared_only, declared_only=declared_only)
+    assert warned() is None
+    for _ in range(2):
+        signature.write_result([value, value], not declared_only, declared_only=declared_only)
+    assert f"arrives as `{kind.__name__}`, without its fields 'secret': JSON" in warned()
+
+
+def test_warning_names_the_keys_of_all_rows(warned):
+    json_of(list[TypedDict("Login", {"login": str})], [{"login": "a", "age": 1}, {"login": "b", "town": "c"}])
+    assert "an instance of 'dict' arrives as `Login`, without its fields 'age', 'town'" in warned()
+
+
+def test_json_of_an_array_like_subclass_warns_of_its_dropped_fields(warned):
+    flat = msgspec.defstruct("Flat", ["x"], array_like=True)
+    assert json_of(flat, msgspec.defstruct("Deep", ["z"], bases=(flat,))(1, 2)) == [1]
+    assert "without its fields 'z'" in warned()
+
+
+def test_shared_state_keeps_undeclared_keys_without_a_warning(warned):
+    codec = TypedCodec("key", TypedDict("Login", {"login": str}))
+    assert codec.from_bytes(codec.to_bytes({"login": "ada", "age": 1})) == {"login": "ada", "age": 1}
+    assert warned() is None
+
+
 def test_json_respects_what_a_subclass_hides_and_what_an_open_model_allows():
     class Card(pydantic.BaseModel, extra="allow"):
         number: str = pydantic.Field(serialization_alias="no")
@@ -260,6 +291,11 @@ def test_dict_belongs_to_the_member_that_uses_most_of_its_keys():
     assert json_of(kind, {"euros": 1, "secret": "hash"}) == {"euros": 1}
     assert json_of(kind, {"login": "a", "secret": "hash"}) == {"login": "a"}
     assert repr(sent(list[kind], [{"euros": 1}, {"login": "a"}])) == repr([{"euros": 1.0}, User("a")])
+
+
+def test_conversion_of_a_packed_value_to_json_warns_of_a_dropped_key(warned):
+    as_json(zmesh.pack({"login": "ada", "age": 1}, TypedDict("Login", {"login": str})), is_json=False)
+    assert "without its field 'age'" in warned()
 
 
 def test_stored_value_becomes_json_without_undeclared_fields():
@@ -339,8 +375,9 @@ def test_subclass_that_is_an_array_arrives_as_declared(warned):
     class Point2(Point):
         y: int
 
-    assert zmesh.unpack(zmesh.pack(Point2(1, 2), Point)) == json_of(Point, Point2(1, 2)) == ["p", 1]
+    assert zmesh.unpack(zmesh.pack(Point2(1, 2), Point)) == ["p", 1]
     assert "without its fields 'y': it is not encoded as a map" in warned()
+    assert json_of(Point, Point2(1, 2)) == ["p", 1]
 
 
 Tone = enum.StrEnum("Tone", "low")

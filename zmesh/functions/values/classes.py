@@ -47,13 +47,10 @@ def names_in(data: dict[Any, Any]) -> list[str]:
     return [name for name in names if ":" in name] or names
 
 
-def short_name(name: str) -> str:
-    return name.rpartition(":")[2].rpartition(".")[2]
-
-
 def has_name(cls: type, name: str) -> bool:
     """Whether a class has this name, in whatever module."""
-    return short_name(name) in (cls.__name__, generic_origin(cls).__name__)
+    short_name = name.rpartition(":")[2].rpartition(".")[2]
+    return short_name in (cls.__name__, generic_origin(cls).__name__)
 
 
 def family(base: type) -> list[type]:
@@ -147,13 +144,9 @@ def has_twin(record: Record) -> bool:
     return False
 
 
-def _package(cls: type) -> str:
-    return str(vars(cls).get("__module__", "builtins")).partition(".")[0]
-
-
 def _project(cls: type) -> str:
     """The installed package that defines a class, or "" for the program's own modules."""
-    package = _package(cls)
+    package = str(vars(cls).get("__module__", "builtins")).partition(".")[0]
     if package == "zmesh" or package in sys.stdlib_module_names:
         return package
     path = getattr(sys.modules.get(package), "__file__", None) or ""

@@ -19,6 +19,9 @@ from zmesh.functions.values.mismatch import Mismatch
 from zmesh.functions.values.sending import COLLECTIONS, as_data, custom_fields, has_serializer, with_parts
 from zmesh.functions.values.unions import candidates_for, member_of
 
+# The names of the fields that were left out, by the class of the value and the declared class.
+Dropped = dict[tuple[type, type], set[Any]]
+
 
 def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) -> bool:
     """Whether a value certainly has no undeclared field. The value must not contain itself.
@@ -45,7 +48,7 @@ def _is_exact(core: Type, column: Collection[Any]) -> bool:
     return classes <= {getattr(core, "cls", dict)}
 
 
-def as_in_schema(kind: Type, value: Any, as_json: bool = True) -> Any:
+def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True) -> Any:
     """The value with only its declared fields, and with pydantic's output wherever a type has its own serializer."""
     if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
         return value
@@ -56,16 +59,16 @@ def as_in_schema(kind: Type, value: Any, as_json: bool = True) -> Any:
             if isinstance(kind.inner, Record):
                 return kind.adapter.dump_python(value, round_trip=True)
     if isinstance(kind, Wrapper):
-        return as_in_schema(kind.inner, value, as_json)
+        return as_in_schema(kind.inner, value, dropped, as_json)
     if isinstance(kind, Alternatives):
         member = member_of(kind, value) or _member_by_shape(kind, value)
-        return value if member is None else as_in_schema(member, value, as_json)
+        return value if member is None else as_in_schema(member, value, dropped, as_json)
     if isinstance(kind, Record):
-        return _record(kind, value, as_json)
+        return _record(kind, value, dropped, as_json)
     is_sequence = isinstance(value, COLLECTIONS) and (
         isinstance(kind, Container) or (isinstance(kind, FixedTuple) and len(value) == len(kind.items))
     )
-    convert = partial(as_in_schema, as_json=as_json)
+    convert = partial(as_in_schema, dropped=dropped, as_json=as_json)
     return with_parts(kind, value, convert) if is_sequence or kind.is_class_of(value) else value
 
 
@@ -97,12 +100,12 @@ def _as_plain(value: Any, as_json: bool = True) -> Any:
     return value if wire.field_names(type(value)) is None else as_data(value, {})
 
 
-def _record(kind: Record, value: Any, as_json: bool) -> Any:
+def _record(kind: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
     if is_framework_base(kind.cls):
         return value  # it declares nothing, like ``Any``
     if kind.flavor is Flavor.MODEL and kind.is_class_of(value):
-        return value if type(value) is kind.cls else _model(kind, value, as_json)
-    convert = partial(as_in_schema, as_json=as_json)
+        return value if type(value) is kind.cls else _model(kind, value, dropped, as_json)
+    convert = partial(as_in_schema, dropped=dropped, as_json=as_json)
     if type(value) is kind.cls:
         return with_parts(kind, value, convert)
     data = _as_plain(value, as_json)
@@ -110,11 +113,12 @@ def _record(kind: Record, value: Any, as_json: bool) -> Any:
         return convert(kind.fields[0].type, data)
     if kind.is_array and type(data) is list:
         start = 0 if kind.tag is None else 1
+        dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - {each.name for each in kind.fields}
         return [*data[:start], *map(convert, kind.parts(), data[start:])]
-    return _map(kind, data, as_json, is_instance=kind.cls in type(value).__mro__) if type(data) is dict else value
+    return _map(kind, type(value), data, dropped, as_json) if type(data) is dict else value
 
 
-def _map(kind: Record, data: dict[Any, Any], as_json: bool, *, is_instance: bool) -> dict[Any, Any]:
+def _map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped, as_json: bool) -> dict[Any, Any]:
     """A map that lacks a required field does not stand for the class, and keeps its keys."""
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
@@ -123,19 +127,21 @@ def _map(kind: Record, data: dict[Any, Any], as_json: bool, *, is_instance: bool
         alias = getattr(model_fields.get(field.name), "serialization_alias", None)
         keys = data.keys() & {field.key, alias, *(path[0] for path in field.aliases)}
         types |= dict.fromkeys(keys, field.type)
-        if field.is_required and not keys and not is_instance:
+        if field.is_required and not keys and kind.cls not in cls.__mro__:
             keeps_unknown = True
     computed = getattr(kind.cls, "model_computed_fields", {})
     other_keys = {kind.tag_field, *computed, *(each.alias for each in computed.values())}
     kept = [key for key in data if keeps_unknown or key in types or key in other_keys]
-    return {key: as_in_schema(types[key], data[key], as_json) if key in types else data[key] for key in kept}
+    dropped.setdefault((cls, kind.cls), set()).update(data.keys() - kept)
+    return {key: as_in_schema(types[key], data[key], dropped, as_json) if key in types else data[key] for key in kept}
 
 
-def _model(kind: Record, model: Any, as_json: bool) -> Any:
+def _model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> Any:
     """The declared class writes the instance, except for the fields that the subclass hides or masks."""
     cls: Any = type(model)
     overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
     undeclared = {*cls.model_fields, *(() if kind.keeps_unknown else model.model_extra or ())} - kind.written_keys
+    dropped.setdefault((cls, kind.cls), set()).update(undeclared - kind.cls.model_fields.keys())
     by_alias = as_json or not wire.validates_by_name()
     options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
     serializer = kind.cls.__pydantic_serializer__
@@ -145,4 +151,4 @@ def _model(kind: Record, model: Any, as_json: bool) -> Any:
         data = serializer.to_python(model, round_trip=True, **options)
     dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
     own = dump(model, include=set(overridden)) if overridden else None
-    return data | _map(kind, own, as_json, is_instance=True) if type(data) is dict and type(own) is dict else data
+    return data | _map(kind, cls, own, dropped, as_json) if type(data) is dict and type(own) is dict else data

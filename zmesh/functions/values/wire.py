@@ -26,7 +26,7 @@ import msgspec
 
 from zmesh.functions.values import arrays
 from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, warn_once
+from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, shown, warn_once
 
 Payload = bytes | bytearray | memoryview
 
@@ -492,6 +492,7 @@ def _remove_names(data: dict[Any, Any], for_json: bool) -> None:
     for name in names if for_json and type(names) is list else ():
         if type(name) is str and name.startswith(UNDECLARED):
             data.pop(name.removeprefix(UNDECLARED), None)
+            warn_once(f"a value arrives without its field {shown(name[1:])}: JSON has only the declared fields")
 
 
 def as_float(number: decimal.Decimal) -> float:
