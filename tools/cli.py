@@ -92,8 +92,8 @@ def main(argv: Sequence[str] | None = None, *, node_error: str = "") -> int:
 def _main(argv: Sequence[str] | None, node_error: str) -> int:
     parsed = shell_parser().parse_args(argv)
     command: Command = parsed.chosen
-    arguments = command.values(parsed)
     settings = load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parsed)
+    arguments = command.values(parsed, as_json=settings.json)
     console = Console(sys.stdout, as_json=settings.json, lost=output_lost)
     with audited(command.name, settings, arguments):
         if node_error and (command.needs_node or arguments.get("durable")):

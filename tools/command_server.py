@@ -142,7 +142,7 @@ class _CommandServer:
         if run is None or (must_join_itself and not command.needs_node):
             await shell.send("elsewhere")
             return ExitCode.OK, ""
-        arguments = command.values(parsed)
+        arguments = command.values(parsed, as_json=settings.json)
         files = {name: value for name, value in arguments.items() if isinstance(value, Path)}
         arguments |= {name: Path(directory, file) for name, file in files.items()}  # relative to the caller's directory
         text = arguments.pop("text", None)

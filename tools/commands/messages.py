@@ -285,9 +285,15 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
     return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
 
 
+def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[str, bool]:
+    """Skipping suits a person who watches. A script that records or counts messages needs all of them."""
+    is_script = as_json or arguments["count"] is not None
+    return {"lossless": True} if is_script and not arguments["newest"] else {}
+
+
 @network_command(
     "listen",
-    "print broadcasts and messages until interrupted; skips messages rather than slow a publisher",
+    "print broadcasts and messages until interrupted",
     Argument("pattern", "a topic to subscribe to, as with --group", "TOPIC", options={"nargs": "?", "default": ""}),
     Argument(
         "--group",
@@ -305,9 +311,14 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
     Argument("--count", "stop after N messages", "N", whole_number),
     (
         Argument("--newest", "skip published messages that have been superseded by newer ones", options=SWITCH),
-        Argument("--lossless", "subscribe like any agent: publishers wait if this command is slow", options=SWITCH),
+        Argument(
+            "--lossless",
+            "skip nothing: publishers wait if this command is slow (implied by --json and --count)",
+            options=SWITCH,
+        ),
     ),
     is_endless=True,
+    implied=_lossless_for_scripts,
 )
 async def listen(
     context: CommandContext,

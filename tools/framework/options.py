@@ -426,6 +426,8 @@ class Command(msgspec.Struct, frozen=True):
     # If set, the command runs until it is interrupted. It would block the prompt of ``zmesh-node``, so it is not
     # allowed there.
     is_endless: bool = False
+    # This function takes the parsed arguments, and whether the output is JSON. It returns the arguments they imply.
+    implied: Callable[[Mapping[str, Any], bool], Mapping[str, Any]] | None = None
 
     def all_arguments(self) -> Iterator[Argument]:
         """Yield all arguments, including those in mutually exclusive groups."""
@@ -446,9 +448,10 @@ class Command(msgspec.Struct, frozen=True):
             else:
                 each.add_to(parser)
 
-    def values(self, parsed: argparse.Namespace) -> dict[str, Any]:
+    def values(self, parsed: argparse.Namespace, *, as_json: bool = False) -> dict[str, Any]:
         """Convert argparse's result to keyword arguments for the command's function."""
-        return {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
+        given = {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
+        return given if self.implied is None else {**given, **self.implied(given, as_json)}
 
 
 def parse_as(parse: Callable[[str], T], expected: str) -> Callable[[str], T]:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import time
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ import zmesh
 from tests.tools.programs import PATIENCE_S, Program, command, environment, node_here, run_via_node
 from zmesh import Encoding, pack
 from zmesh.gateway.services.summaries import summarize
+from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands.recordings import read_recording
 from zmesh.tools.framework.output import value_fields
 
@@ -80,7 +82,7 @@ def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
         listener.event("message", value=21.5)
         table = [line.split() for line in output_of(home, "topics", "lab.*").splitlines()]
         assert [[row[0], *row[3:]] for row in table[1:]] == [[name, "desk", "desk", "-"] for name in ("lab.a", "lab.b")]
-        assert "lab.* (observer), 0 waiting" in output_of(home, "topics", "lab.a")
+        assert "lab.* (all), 0 waiting" in output_of(home, "topics", "lab.a")
         assert json.loads(output_of(home, "topics", "lab.a", "--json"))["publishers"][0]["messages"] == 3
         (home / "lab.jsonl").write_text("\n".join(map(json.dumps, listener.events)))
         assert "4 messages" in output_of(home, "publish", "--replay", "lab.jsonl", "--speed", "max")
@@ -95,7 +97,7 @@ def test_a_recording_is_replayed_exactly_and_its_topics_are_listed(home):
 
 def test_a_lossless_listener_is_an_ordinary_subscriber_and_a_replay_keeps_its_pace(home):
     recording = json.dumps([{"group": "paced", "payload": "", "time_ms": at} for at in (0, 30_000)])
-    with Program(command("zmesh", "listen", "--group", "paced", "--lossless", "--json"), home=home) as listener:
+    with Program(command("zmesh", "listen", "--group", "paced", "--json"), home=home) as listener:
         listener.event("listening")
         assert "paced (all)" in output_of(home, "topics", "paced")
         began = time.monotonic()
@@ -115,10 +117,34 @@ def test_attached_clients_are_listed_and_get_typed_values_from_the_shell(home):
     assert topic["subscribers"][0]["name"].endswith(f"[{os.getpid()}]")
 
 
+@pytest.mark.parametrize(
+    ("words", "as_json", "is_lossless"),
+    [
+        ("", False, False),
+        ("--lossless", False, True),
+        ("--count 5", False, True),
+        ("", True, True),
+        ("--newest", True, False),
+    ],
+)
+def test_only_a_listener_for_a_person_skips_messages(words, as_json, is_lossless):
+    parsed = shell_parser().parse_args(["listen", *words.split()])
+    assert parsed.chosen.values(parsed, as_json=as_json)["lossless"] is is_lossless
+
+
+@pytest.mark.slow
+def test_a_listener_that_joins_by_itself_is_an_ordinary_subscriber_with_json(home):
+    with Program(command("zmesh", "listen", "--group", "own", "--json", "--no-mdns"), home=home) as listener:
+        listener.event("listening")
+        output_of(home, "publish", "own", "7")
+        listener.event("message", group="own")
+        assert "own (all)" in output_of(home, "topics", "own", "--timeout", str(PATIENCE_S))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--no-mdns"]], ids=["in the node", "as a client"])
 def test_a_listener_with_a_blocked_pipe_skips_and_says_how_many(home, flags):
-    words = command("zmesh", "listen", "--group", "flood", "--json", *flags)
+    words = command("zmesh", "listen", "--group", "flood", *flags)
     with subprocess.Popen(words, env=environment(home), stdout=subprocess.PIPE) as listener:
         try:
             listener.stdout.readline()
@@ -127,7 +153,8 @@ def test_a_listener_with_a_blocked_pipe_skips_and_says_how_many(home, flags):
             assert "(observer)" in output_of(home, "topics", "flood", "--timeout", str(PATIENCE_S))
             counts = []
             while sum(counts) < 50:
-                counts.append(json.loads(listener.stdout.readline()).get("count", 1))
+                skipped = re.search(rb"! skipped (\d+) ", listener.stdout.readline())
+                counts.append(int(skipped[1]) if skipped else 1)
             assert len(counts) < sum(counts) == 50
             listener.terminate()
             assert listener.wait(PATIENCE_S) == 0
