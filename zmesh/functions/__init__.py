@@ -15,6 +15,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``thread_pool``: the threads in which a plain ``def`` runs.
 - ``context``: the call or job behind a ``Context``: progress, cancellation, and the steps of a job.
 - ``steps``: the identity of a job's step, and the encoding of its result.
+- ``plain_values``: checksums of a step's arguments, without their timestamps and random ids.
 - ``catalog``: which functions the mesh has, who serves them, and their descriptions.
 - ``signatures``: encodes and validates the arguments and the result of one function.
 - ``encoding``: reads and writes the values of one type, as MessagePack or JSON.

@@ -18,8 +18,9 @@ from weakref import WeakKeyDictionary
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.introspection.proxies import FunctionProxy
-from zmesh.functions.jobs.diagnostics.differences import checksums_of
+from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
+from zmesh.functions.plain_values import WILDCARD, is_volatile_name, plain_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
 from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
@@ -27,6 +28,8 @@ from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 
 RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"
+# A larger collection is not compared with the recorded one, because that would block the event loop for too long.
+MAX_COMPARED_BYTES: Final = 256 * 1024
 
 
 class RemoteFunction:
@@ -98,7 +101,8 @@ def _inspect(work: Any, name: str) -> _Function:
 class Step:
     """One call of ``Context.step``: what to run, its identity, and how its result is encoded.
 
-    Raises ``UsageError`` for a function that cannot be a step.
+    ``is_wrapped`` says that ``as_step`` has chosen the id. The user has then not promised that the id alone identifies
+    the call. Raises ``UsageError`` for a function that cannot be a step.
     """
 
     def __init__(
@@ -109,7 +113,7 @@ class Step:
         step_id: str | None = None,
         retry_policy: RetryPolicy = NO_RETRIES,
         *,
-        keeps_classes: bool = False,
+        is_wrapped: bool = False,
     ) -> None:
         while type(work) is partial:
             args = (*work.args, *args)
@@ -121,6 +125,8 @@ class Step:
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
         self.id = step_id
+        # A recorded call can be this call only if their first checksums agree. This is the number of those checksums.
+        self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
         self._at_call: ContentsCheckpoint | None = None  # until the arguments are fixed
@@ -145,7 +151,7 @@ class Step:
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             self.label = qualified_name(work) if inspect.ismethod(work) else label  # that depends on the instance
-        if keeps_classes:
+        if is_wrapped:
             self._reader = self._reader.keeping_classes
         if step_id is not None:
             self.name = step_id
@@ -167,10 +173,25 @@ class Step:
                 "context.step_with(id=...)"
             ) from None
 
-    @property
-    def checksums(self) -> dict[str, int]:
-        """The checksums of the arguments in ``identity``, by path, so that a blocked job can say which one differs."""
-        return checksums_of(self._parameters.named(self.call)) if self.id is None else {}
+    def checksums(self, is_in_use: Callable[[object], bool]) -> dict[str, int]:
+        """The checksums of the arguments, by path, so that a blocked job can say which one differs.
+
+        A replay also compares those of a step with an id. ``is_in_use`` says whether another step may be changing an
+        object, whose value then depends on timing.
+        """
+        if self.id is None:
+            return checksums_of(self._parameters.named(self.call))
+        positions = {name: position for position, name in enumerate(self._parameters.positional)}
+        work = self.call.func
+        checksums = {"the actor": plain_checksum("actor", work._key if isinstance(work, RemoteFunction) else None)}
+        # A wrapped function without arguments is not identified by its closure, which may hold a counter.
+        data = self._data if self.call.args or self.call.keywords or not self.binding else []
+        for name, value, form in sorted(data, key=lambda each: str(positions.get(each[0], each[0]))):
+            if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
+                is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
+                is_ignored = is_large or is_volatile_name(name) or is_in_use(value)
+                checksums[name] = WILDCARD if is_ignored else plain_checksum(positions.get(name, name), value)
+        return checksums
 
     @property
     def spelling(self) -> bytes | None:
@@ -182,20 +203,24 @@ class Step:
 
     @property
     def fingerprint(self) -> bytes:
-        """What tells apart concurrent steps with one id: those arguments that are data, and a lambda's variables."""
-        if self.id is None:
-            return b""
+        """What tells apart concurrent steps with one id."""
+        return b"" if self.id is None else b"".join(form for _, _, form in self._data)
+
+    @cached_property
+    def _data(self) -> list[tuple[str, Any, bytes]]:
+        """The name, value and canonical form of each argument that is data, or else of a lambda's variables."""
         function: Any = self.call.func
-        values = [*self.call.args, *self.call.keywords.values()]
-        if inspect.isfunction(function) and not values:
-            values += function.__defaults__ or ()
+        named = self._parameters.named(self.call)
+        if inspect.isfunction(function) and not (self.call.args or self.call.keywords):
+            values = [*(function.__defaults__ or ())]
             with suppress(ValueError):  # a variable has no value yet
                 values += [cell.cell_contents for cell in function.__closure__ or ()]
-        forms = []
-        for value in values:
+            named = [(f"*{number}", value) for number, value in enumerate(values)]
+        data = []
+        for name, value in named:
             with suppress(Mismatch):
-                forms.append(canonical(value))
-        return b"".join(forms)
+                data.append((name, value, canonical(value)))
+        return data
 
     @property
     def legacy_identity(self) -> bytes | None:

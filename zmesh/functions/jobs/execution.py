@@ -644,7 +644,8 @@ class Execution(JobInvocation):
         for handled in causes_of(sys.exception()):
             if isinstance(handled, NetworkError):
                 handled.is_outage_timeout = False
-        return self._scope().start(StepOperation(self, step))
+        scope = self._scope()
+        return scope.start(StepOperation(self, step, scope))
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         return self._scope().start(SleepOperation(seconds))
@@ -671,7 +672,8 @@ class Execution(JobInvocation):
                 return store_job(scope.key_for(child_identity(function, payload), operation), payload)
             return store_job(job_id, payload)
 
-        operation = SpawnOperation(function, identity, spelling, call.checksums if spelling else {}, store, limit_s)
+        checksums = call.checksums(scope.objects.is_in_use) if spelling else {}
+        operation = SpawnOperation(function, identity, spelling, checksums, store, limit_s)
         child: tuple[str, bool] = await scope.start(operation)
         return child
 

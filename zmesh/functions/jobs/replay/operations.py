@@ -129,14 +129,14 @@ class StepOperation(Work):
 
     kind = OperationKind.STEP
 
-    def __init__(self, invocation: Invocation, step: Step) -> None:
+    def __init__(self, invocation: Invocation, step: Step, scope: Scope) -> None:
         self.title = step.name
         self.label = step.label
         self.identity = step.identity
         self.legacy_identity = step.legacy_identity
         self.spelling = step.spelling
         self.fingerprint = step.fingerprint
-        self.checksums = step.checksums
+        self.checksums = step.checksums(scope.objects.is_in_use)
         self.function = step.call.func
         self._invocation = invocation
         self._step = step

@@ -2,4 +2,5 @@
 
 - ``functions``: ``as_step``, which makes each call of a function a step.
 - ``http``: ``step_transport``, which makes each request of an httpx client a step.
+- ``requests``: what identifies such a request on replay.
 """

@@ -30,8 +30,8 @@ def as_step(function: Any, /) -> Any:
 
         agent = Agent(model, tools=[zmesh.as_step(search), zmesh.as_step(mesh.remote(weather))])
 
-    The step's id is the function's name, so its arguments may contain timestamps, random ids and clients. Instances
-    in its result keep their classes, even without an annotation. Outside a job, the function is simply called.
+    A replay matches the step by the function's name and its arguments, but ignores timestamps, UUIDs and clients in
+    them. Instances in its result keep their classes, even without an annotation. Outside a job, nothing is recorded.
 
     Args:
         function: A sync or async function, or a remote. If its first parameter is a ``zmesh.Context``, zmesh supplies
@@ -58,7 +58,7 @@ def as_step(function: Any, /) -> Any:
         if caller is not None:
             job, scope = caller
             args = (scope.attempt.context.server.new_context(job), *args) if hidden else args
-            return await job.step(Step(function, args, kwargs, name, keeps_classes=True))
+            return await job.step(Step(function, args, kwargs, name, is_wrapped=True))
         if hidden:
             raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
         result = await in_thread(function, *args, **kwargs)

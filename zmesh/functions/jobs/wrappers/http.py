@@ -7,7 +7,6 @@ change. So a replay gives the library those bytes again, and zmesh needs to know
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
 import sys
 import zlib
@@ -22,7 +21,7 @@ from zmesh.errors import UsageError
 from zmesh.functions.context import Invocation
 from zmesh.functions.jobs.replay.errors import MAX_VALUE_BYTES
 from zmesh.functions.jobs.wrappers.functions import calling_job
-from zmesh.functions.steps import Step
+from zmesh.functions.jobs.wrappers.requests import RequestStep
 
 # Responses of these types reach the client while they arrive. Any other is recorded first.
 STREAMED_TYPES: Final = ("text/event-stream", "application/x-ndjson")
@@ -127,8 +126,7 @@ class _ResponseStream:
         self._passed_bytes = 0
         self._reading: asyncio.Timeout | None = None
         self._error: BaseException | None = None
-        digest = hashlib.sha256(request.url.raw_path + request.content).digest()
-        step = Step(self._send, (digest,), {}, step_id)
+        step = RequestStep(self._send, request, step_id)
         self._task = asyncio.create_task(job.step(step))
         self._task.add_done_callback(self._on_outcome)
 

@@ -88,7 +88,7 @@ def _form(value: Any, keeps_defaults: bool = False) -> Any:
 
 
 def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> msgspec.msgpack.Ext:
-    defaults = {} if keeps_defaults else dict(_defaults(cls))
+    defaults = {} if keeps_defaults else dict(defaults_of(cls))
     forms = {name: _form(part, keeps_defaults) for name, part in fields.items()}
     changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
     return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, iter(changed))]))
@@ -140,7 +140,7 @@ def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
         return False
 
 
-def _defaults(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
+def defaults_of(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
     """The fields whose default is the same each time, each with a function that returns it."""
     for name, default, factory in _declared_defaults(cls):
         if is_field_info(default):
@@ -186,6 +186,6 @@ def _is_constant(factory: Any) -> bool:
             has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory) or wire.is_model(factory)
         ):
             return False
-        return len(list(_defaults(factory))) == len(list(_declared_defaults(factory)))
+        return len(list(defaults_of(factory))) == len(list(_declared_defaults(factory)))
     code = getattr(factory, "__code__", None)  # such as ``lambda: ["new"]``
     return code is not None and not (code.co_names or code.co_freevars or code.co_argcount)
