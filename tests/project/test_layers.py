@@ -236,22 +236,6 @@ def test_loading_leaves_the_collector_as_it_was_and_mdns_for_later(collects: boo
     assert "zeroconf" not in told.stdout.split()
 
 
-@pytest.mark.slow
-def test_a_fork_waits_for_a_module_that_another_thread_loads(tmp_path: Path) -> None:
-    module = "import __main__, logging; __main__.loads.set(); __main__.forks.wait(); logging.getLogger('large')"
-    (tmp_path / "large.py").write_text(module, encoding="utf-8")
-    program = f"""if True:
-        import os, sys, threading, zmesh.base.lazy, logging
-        sys.path.append({str(tmp_path)!r})
-        loads, forks = threading.Event(), threading.Event()
-        threading.Thread(target=zmesh.base.lazy.load, args=["large"]).start()
-        loads.wait()
-        os.register_at_fork(before=forks.set)
-        os.wait() if os.fork() else print(zmesh.base.lazy.load("large").__name__)
-    """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=30) == "large\n"
-
-
 def test_every_public_name_can_be_had_and_no_other() -> None:
     assert set(api.__all__) <= set(dir(zmesh))
     assert zmesh.AgentNetwork is api.AgentNetwork

@@ -1,36 +1,42 @@
-"""Imports for the parts of the library that are loaded when they are first used."""
+"""Imports for the parts of the library that are loaded when they are first used.
 
+A child that is forked while another thread imports a module inherits the module's lock, and would wait for it for ever.
+So a fork waits until no other thread imports anything for zmesh. It sees that in the stacks of the threads, which
+covers ``load``, every ``import`` statement in a function, and the imports that the standard library makes for zmesh.
+"""
+
+import _imp
 import gc
 import os
+import sys
 import threading
+import time
 from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from functools import cache
 from importlib import import_module
-from types import ModuleType
-from typing import ForwardRef
+from types import FrameType, ModuleType
+from typing import Any, Final, ForwardRef
+
+from zmesh.base.process.tracebacks import is_user_file
+
+# A fork waits at most this long, because the other thread may need a module that the forking thread is importing.
+FORK_WAIT_S: Final = 30.0
+FORK_POLL_S: Final = 0.002
 
 _loading = threading.RLock()
 
 
-@cache
-def _let_forks_wait() -> None:
-    """A fork waits for an import in another thread: the child would wait for ever for the half-made module."""
-    import_module("logging")  # a fork takes the locks in reverse order, and an import needs that of logging
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release)
-
-
 def load(name: str) -> ModuleType:
     """Import a large module. Imports make little garbage, and looking for it would take a seventh of their time."""
-    _let_forks_wait()
     with _loading:
         return _without_collector(name)
 
 
 @cache
 def load_small(name: str) -> ModuleType:
-    """``load``, without its import of ``logging`` if there is no other thread that could fork meanwhile."""
-    return load(name) if threading.active_count() > 1 else _without_collector(name)
+    """``load`` for frequent calls: only the first one takes a lock."""
+    return load(name)
 
 
 def find(name: str, modules: Iterable[str]) -> object:
@@ -68,3 +74,91 @@ def _without_collector(name: str) -> ModuleType:
                 gc.freeze()  # these two move all objects to the oldest generation, without looking at them
                 gc.unfreeze()
             gc.enable()
+
+
+# -- forks -------------------------------------------------------------------------------------------------------------
+
+# Two modules of the standard library take a lock before a fork, and release it afterwards. Python calls the latest hook
+# first, so the hook of a module that is not imported yet will run before ours. If that module is imported while the
+# fork waits, only its release will run.
+_IS_LOGGING_LATER: Final = "logging" not in sys.modules
+_IS_EXECUTOR_LATER: Final = "concurrent.futures.thread" not in sys.modules
+_held_during_fork: Final = ExitStack()
+
+
+def _wait_for_imports() -> None:
+    """Wait until no other thread imports for zmesh, and keep them from starting until the fork is over."""
+    if _IS_LOGGING_LATER:
+        _release(_lock_of_logging())  # An import needs it to create a logger.
+    deadline = time.monotonic() + FORK_WAIT_S
+    while not _lock_imports(is_overdue=time.monotonic() > deadline):
+        time.sleep(FORK_POLL_S)
+    executors = sys.modules.get("concurrent.futures.thread")
+    if _IS_EXECUTOR_LATER and hasattr(executors, "ThreadPoolExecutor"):
+        vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
+
+
+def _lock_imports(*, is_overdue: bool) -> bool:
+    """Take the locks in the order in which an import does. Returns False, and holds none, if the fork must wait."""
+    with ExitStack() as locks:
+        if _loading.acquire(timeout=FORK_POLL_S):
+            locks.callback(_loading.release)
+        elif not is_overdue:
+            return False
+        of_logging = _lock_of_logging()
+        if of_logging is not None:
+            of_logging.acquire()
+            locks.callback(_release, of_logging)
+        _imp.acquire_lock()
+        locks.callback(_imp.release_lock)
+        if not is_overdue and (_is_other_thread_importing() or of_logging is not _lock_of_logging()):
+            return False
+        if _IS_LOGGING_LATER and of_logging is not None:
+            of_logging.acquire()  # The hook of ``logging`` releases it.
+        _held_during_fork.push(locks.pop_all())
+        return True
+
+
+def _lock_of_logging() -> Any:
+    """None until ``logging`` has registered its hooks, which it does before it creates the root logger."""
+    logging = sys.modules.get("logging")
+    return vars(logging)["_lock"] if hasattr(logging, "root") else None
+
+
+def _release(lock: Any) -> None:
+    """Release a reentrant lock if this thread holds it. In a child, ``logging`` may have reset its lock."""
+    if lock is not None:
+        with suppress(RuntimeError):
+            lock.release()
+
+
+def _is_other_thread_importing() -> bool:
+    # gevent replaces ``threading.get_ident``, so this thread is recognized by its frame.
+    others = set(sys._current_frames().values()) - {sys._getframe()}
+    return any(map(_imports_for_zmesh, others))
+
+
+def _imports_for_zmesh(frame: FrameType | None) -> bool:
+    """Whether the thread with this innermost frame imports a module of zmesh, or another module for the library."""
+    is_importing = False
+    while frame is not None:
+        code = frame.f_code
+        module = f"{frame.f_globals.get('__name__')}."
+        if code.co_filename.startswith("<frozen importlib"):
+            is_importing = True
+        # The programs of ``zmesh.tools`` import the user's modules, which can take minutes.
+        elif module.startswith("zmesh.") and not module.startswith("zmesh.tools."):
+            if is_importing or code.co_name == "<module>":
+                return True
+        elif is_user_file(code.co_filename):
+            is_importing = False
+        frame = frame.f_back
+    return False
+
+
+def _end_fork() -> None:
+    _held_during_fork.pop_all().close()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_wait_for_imports, after_in_parent=_end_fork, after_in_child=_end_fork)

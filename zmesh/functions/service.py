@@ -116,7 +116,7 @@ class FunctionService:
     def jobs(self) -> JobService:
         node = self.node()
         if self._jobs is None:
-            load("zmesh.functions.jobs.service")  # imports it faster, and safely against a fork
+            load("zmesh.functions.jobs.service")  # imports it faster
             from zmesh.functions.jobs.service import JobService
 
             self._jobs = JobService(node, self.catalog, self.job_store)
@@ -181,7 +181,7 @@ class FunctionService:
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> Agent:
         """See ``AgentNetwork.serve``."""
-        load("zmesh.functions.actors.host")  # imports it faster, and safely against a fork
+        load("zmesh.functions.actors.host")  # imports it faster
         from zmesh.functions.actors.host import ActorHost
 
         host = ActorHost(cls, options, self.node(), self._context, self._network, MiddlewareChain.of(middleware))

@@ -70,7 +70,9 @@ def _hold_signals() -> None:
 
 
 def _release_signals() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _held.mask)
+    # There is no mask if another thread has imported this module while the fork waited (``zmesh/base/lazy.py``).
+    if (mask := vars(_held).pop("mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _become_child() -> None:
