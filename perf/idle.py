@@ -66,14 +66,16 @@ def _cpu_s(pid: int) -> float:
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
-def _children(pid: int) -> list[int]:
-    children = []
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        # The process may have exited since it was listed.
+def _processes_of(node: int) -> list[int]:
+    """Return the node and all that it has started. Some are orphans, so they are found by their working directory."""
+    directory = Path(f"/proc/{node}/cwd").readlink()
+    found = []
+    for path in Path("/proc").glob("[0-9]*"):
+        # The process may have exited since it was listed, or belong to another user.
         with contextlib.suppress(OSError):
-            if int(path.read_text().rpartition(")")[2].split()[1]) == pid:
-                children.append(int(path.parent.name))
-    return children
+            if (path / "cwd").readlink() == directory:
+                found.append(int(path.name))
+    return found
 
 
 @contextlib.contextmanager
@@ -121,7 +123,7 @@ def _measure(functions: str, workers: int, options: argparse.Namespace) -> Resul
         start_s = time.perf_counter() - began
         start_cpu_s = sum(map(_cpu_s, pids))
         time.sleep(options.settle)
-        before = {pid: _cpu_s(pid) for pid in (*pids, *_children(pids[0]))}
+        before = {pid: _cpu_s(pid) for pid in _processes_of(pids[0])}
         time.sleep(options.seconds)
         idle = {pid: 1000 * (_cpu_s(pid) - used_s) / options.seconds for pid, used_s in before.items()}
     of_workers = [idle.pop(pid) for pid in pids[1:]] or [0.0]

@@ -142,7 +142,7 @@ def main(argv: Sequence[str] | None = None, hash_seed: HashSeed | None = None) -
     """
     code = run_program("zmesh-node", lambda: _main(argv, hash_seed))
     if hash_seed is not None:
-        limit_wait_for_pools()
+        limit_wait_for_pools(code)
     return code
 
 

@@ -1,11 +1,12 @@
-"""The *store node* ``MACHINE/store``: a child process of ``zmesh-node --agent`` that runs the machine's Raft replica.
+"""The *store node* ``MACHINE/store``: a process that ``zmesh-node --agent`` starts to run the machine's Raft replica.
 
 User code can stall a Raft replica in the same process, by blocking the event loop or by holding the GIL. Every job and
 lock of the machine then stalls too. The store node avoids this because it runs no user code. The machine's other nodes
 recognize it by its name, and let it run the replica (``zmesh/state/strong/placement.py``). With ``--workers``, no store
 node is needed, because the supervisor runs no user code either.
 
-The child reads its settings from standard input, and writes its incidents to standard output.
+The store node is no direct child of the node that starts it, because ``os.wait`` in the user's code would wait for it.
+Its standard input and output are one socket, on which it reads its settings and writes its incidents.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ from zmesh.base.config import NetworkConfig, parse_listen
 from zmesh.base.incidents import Incident
 from zmesh.base.model import STORE_NODE
 from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.options import keystore_of, local_addresses
+from zmesh.tools.framework.terminal import cancelled
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
@@ -40,6 +43,23 @@ _log = logging.getLogger("zmesh.node")
 
 # The child process runs this code. Its arguments are the parent's ``sys.path``, so that both import the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
+# This program runs its arguments below an orphan process. The orphan prints their process id, and later their exit
+# code. Both processes ignore the signals that the parent gets too, because the parent decides when they stop.
+LAUNCHER: Final = """
+import os, sys
+if os.fork():
+    os._exit(0)
+import signal
+for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    signal.signal(number, signal.SIG_IGN)
+signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+pid = os.posix_spawn(sys.argv[1], sys.argv[1:], os.environ)
+try:
+    os.write(1, b"%d\\n" % pid)
+    os.write(1, b"%d\\n" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+except OSError:
+    pass
+"""
 # The parent waits at least this long before it checks again whether a store node is needed.
 CHECK_S: Final = 1.0
 # This is the longest delay before a failing store node is restarted.
@@ -61,7 +81,9 @@ class StoreProcess:
     def __init__(self, network: AgentNetwork, report: Callable[[Incident], None]) -> None:
         self._network = network
         self._report = report
-        self._process: subprocess.Popen[bytes] | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        self._following: asyncio.Task[int] | None = None  # This task ends with the store node's process.
+        self._pid = 0
 
     async def run(self, *, is_used: bool) -> None:
         """Keep a store node running whenever it is needed, until cancelled.
@@ -133,75 +155,66 @@ class StoreProcess:
         )
 
     async def _run_child(self) -> None:
-        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
-        command = [sys.executable, "-c", PROGRAM, *sys.path]
+        self._following = asyncio.ensure_future(self._launch_and_follow())
         try:
-            process, output = _spawn(command, environment)
+            # The store node outlasts the cancellation of ``run``, until ``close``.
+            code = await asyncio.shield(self._following)
         except OSError as error:
             _log.warning("cannot start %s, so this process keeps running the Raft replica: %s", self._name, error)
             return
-        self._process = process
-        self._write(pickle.dumps(self._child_config()))
-        reader, writer = await asyncio.open_unix_connection(sock=output)
-        try:
-            async for line in reader:
-                self._report(msgspec.json.decode(line, type=Incident))
-        finally:
-            writer.close()
-        if code := await self.close():
+        if code:
             _log.warning("%s exited with code %d; this process runs the Raft replica meanwhile", self._name, code)
 
-    def _write(self, data: bytes) -> None:
-        if self._process is not None and self._process.stdin is not None:
-            with contextlib.suppress(OSError):  # The child may have exited.
-                self._process.stdin.write(data)
-
-    async def close(self) -> int:
-        """Stop the store node, and return its exit code.
-
-        Call this after the parent node has left the mesh, because leaving uses the Raft store.
-        """
-        process = self._process
-        if process is None:
-            return 0
-        self._write(STOP)
-        code = await asyncio.to_thread(_wait_or_kill, process)
-        self._process = None
-        return code
-
-
-def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start the child process. Return the process, and a socket that receives its standard output.
-
-    This uses ``Popen``, because an asyncio subprocess cannot outlive the event loop.
-    """
-    # Use a socket instead of a pipe, because uvloop closes a pipe's descriptor twice. The second close could hit a file
-    # that another thread has just opened.
-    ours, theirs = socket.socketpair()
-    with theirs:
+    async def _launch_and_follow(self) -> int:
+        """Start the store node, and report its incidents until it has exited. Returns its exit code."""
+        ours, theirs = socket.socketpair()
+        # The store node relies on EOF to detect that this process has crashed, so forks must not keep the socket open.
+        descriptor = ours.fileno()
+        direct_descriptors.add(descriptor)
         try:
-            process = subprocess.Popen(
-                command, bufsize=0, stdin=subprocess.PIPE, stdout=theirs.fileno(), env=environment
-            )
-        except OSError:
-            ours.close()
-            raise
-    # Register the child's stdin pipe, so that forks of this process do not keep it open. The child relies on EOF to
-    # detect that this process has crashed.
-    if process.stdin is not None:
-        direct_descriptors.add(process.stdin.fileno())
-    return process, ours
+            with theirs:
+                ours.sendall(pickle.dumps(self._child_config()))
+                launcher = _launch(theirs)
+            await asyncio.shield(in_thread(launcher.wait))
+            reader, self._writer = await asyncio.open_unix_connection(sock=ours)
+            return await self._follow(reader)
+        finally:
+            direct_descriptors.discard(descriptor)
+            (self._writer or ours).close()
+            self._writer = None
+            self._pid = 0
+
+    async def _follow(self, reader: asyncio.StreamReader) -> int:
+        with contextlib.suppress(ConnectionError):  # The store node has exited without reading its input.
+            async for line in reader:
+                message: Incident | int = msgspec.json.decode(line, type=Incident | int)
+                if isinstance(message, Incident):
+                    self._report(message)
+                elif not self._pid:
+                    self._pid = message
+                else:
+                    return message
+        return 1
+
+    async def close(self) -> None:
+        """Stop the store node. Call this after the parent has left the mesh, because leaving uses the Raft store."""
+        if self._following is None:
+            return
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(STOP)
+            await asyncio.wait([self._following], timeout=STOP_S)
+        if self._pid:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._pid, signal.SIGKILL)
+            await asyncio.wait([self._following], timeout=STOP_S)
+        await cancelled(self._following)
 
 
-def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(STOP_S)
-    process.kill()
-    if process.stdin is not None and not process.stdin.closed:
-        direct_descriptors.discard(process.stdin.fileno())
-        with contextlib.suppress(OSError):
-            process.stdin.close()
-    return process.wait()
+def _launch(channel: socket.socket) -> subprocess.Popen[bytes]:
+    """Start the store node with ``channel`` as its standard input and output. The returned process exits at once."""
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    command = [sys.executable, "-P", "-S", "-c", LAUNCHER, sys.executable, "-c", PROGRAM, *sys.path]
+    return subprocess.Popen(command, stdin=channel.fileno(), stdout=channel.fileno(), env=environment)
 
 
 # -- the child ---------------------------------------------------------------------------------------------------------
@@ -209,9 +222,6 @@ def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
 
 def main() -> int:
     """Run the store node in the child process, and return its exit code."""
-    # The parent gets these signals too, and decides when the child stops.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
     logging.getLogger().addHandler(logging.NullHandler())
     try:
         # Read without buffering, because a buffer might also consume the ``STOP`` that follows the settings.

@@ -1,8 +1,9 @@
 """Terminates the subprocesses that the user's code leaves behind when a worker or node exits or crashes. Linux only.
 
 The worker or node *marks* itself by setting an unused resource limit to a random number. All its descendants inherit
-that number, even in a new session or with an empty environment. A *guard* process holds a pipe to the worker or node.
-When the pipe closes, the guard terminates every process that has the mark.
+that number, even as orphans or with an empty environment. A *guard* process holds a pipe to the worker or node. When
+the pipe closes, the guard terminates every process that has the mark and is still in the same session. A process that
+has started a session of its own is a daemon, and survives.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import time
 from typing import Final
 
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.portability import mark_descendants, signal_marked
+from zmesh.base.process.portability import is_in_session, mark_descendants, signal_marked
 
 # A process has this long to exit after SIGTERM, before it gets SIGKILL.
 TERMINATE_S: Final = 1.0
@@ -26,74 +27,69 @@ TERMINATE_S: Final = 1.0
 KILL_S: Final = 5.0
 # Once Python is exiting, the processes of ``multiprocessing`` have this long to finish.
 POOL_EXIT_S: Final = 2.0
+# Python also waits for a process of ``multiprocessing`` that has left the session. After this time, it exits anyway.
+DETACHED_EXIT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 0.05
 # This shell waits for EOF on its standard input, and then runs its arguments as a command. A waiting shell needs much
 # less memory than a waiting Python process.
 GUARD_SHELL: Final = ("/bin/sh", "-c", 'trap "" HUP INT TERM; read -r _ || exec "$@"', "zmesh-guard")
-# This shell runs its arguments as an orphan process with the same standard input, and prints the orphan's pid.
-DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null & echo $!', "sh")
+# This shell runs its arguments as an orphan process with the same standard input.
+DETACH_SHELL: Final = ("/bin/sh", "-c", 'exec 3<&0; "$@" <&3 >/dev/null &', "sh")
 GUARD_PROGRAM: Final = (
-    "import sys; sys.path[:] = sys.argv[3:]; from zmesh.tools.subprocesses import end_marked; "
-    "end_marked(int(sys.argv[1]), int(sys.argv[2]))"
+    "import sys; sys.path[:] = sys.argv[4:]; from zmesh.tools.subprocesses import end_marked; "
+    "end_marked(*map(int, sys.argv[1:4]))"
 )
 
 
-def start_guard(*, detached: bool = False) -> None:
+def start_guard() -> None:
     """Start a *guard* process, which terminates this process's descendants after this process exits.
 
-    Call this before importing the user's code. It does nothing on unsupported systems.
-
-    With ``detached``, the guard runs as an orphan, so that ``os.wait`` in the user's code does not wait for it. An
-    ancestor of this process must then reap the guard.
+    Call this before importing the user's code. It does nothing on unsupported systems. The guard runs as an orphan, so
+    that ``os.wait`` in the user's code does not wait for it.
     """
     mark = mark_descendants()
     if mark is None:
         return
     owner = os.getpid()
+    session = os.getsid(0)
     reader, writer = os.pipe()
     # The guard detects this process's exit by EOF on this pipe, so forked processes must not keep the pipe open.
     direct_descriptors.add(writer)
-    command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(owner), *sys.path]
+    command = [*GUARD_SHELL, sys.executable, "-c", GUARD_PROGRAM, str(mark), str(session), str(owner), *sys.path]
     with open(reader, "rb") as pipe, contextlib.suppress(FileNotFoundError):  # A container may have no shell.
         # In a session of its own, the guard survives a SIGKILL to the process group.
-        if detached:
-            child = None
-            guard = int(subprocess.check_output([*DETACH_SHELL, *command], stdin=pipe, start_new_session=True))
-        else:
-            child = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, start_new_session=True)
-            guard = child.pid
+        subprocess.check_call([*DETACH_SHELL, *command], stdin=pipe, start_new_session=True)
 
         @atexit.register
         def dismiss_unless_needed() -> None:
-            if os.getpid() == owner and not signal_marked(mark, 0, spared=(owner, guard)):
+            if os.getpid() == owner and not signal_marked(mark, session, 0, spared=owner):
                 with contextlib.suppress(OSError):  # The guard may have been killed.
                     os.write(writer, b"exit\n")
-                if child is not None:
-                    child.kill()
-                    child.wait()
 
 
-def limit_wait_for_pools() -> None:
-    """Kill all ``multiprocessing`` children after ``POOL_EXIT_S``. Call this just before exiting.
+def limit_wait_for_pools(exit_code: int) -> None:
+    """Kill the ``multiprocessing`` children of this session after ``POOL_EXIT_S``. Call this just before exiting.
 
-    Python waits for these children when it exits, so a long task could delay the exit indefinitely.
+    Python waits for all such children when it exits, so a long task could delay the exit indefinitely.
     """
     multiprocessing = sys.modules.get("multiprocessing")
     for child in multiprocessing.active_children() if multiprocessing else ():
-        timer = threading.Timer(POOL_EXIT_S, child.kill)
+        if is_in_session(child.pid, os.getsid(0)):
+            timer = threading.Timer(POOL_EXIT_S, child.kill)
+        else:
+            timer = threading.Timer(DETACHED_EXIT_S, os._exit, (exit_code,))
         timer.daemon = True
         timer.start()
 
 
-def end_marked(mark: int, owner: int) -> None:
-    """Terminate all processes that have inherited ``mark`` from the process ``owner``. See ``mark_descendants``.
+def end_marked(mark: int, session: int, owner: int) -> None:
+    """Terminate the processes of ``session`` that have inherited ``mark`` from the process ``owner``.
 
     ``owner`` itself is not terminated. It may still be running, because the guard's pipe also closes when the owner
     re-executes itself to set its hash seed.
     """
-    spared = (owner, os.getpid())
-    signal_marked(mark, signal.SIGTERM, spared)
+    signal_marked(mark, session, signal.SIGTERM, owner)
     for signum, limit_s in ((0, TERMINATE_S), (signal.SIGKILL, KILL_S)):
         deadline = time.monotonic() + limit_s
-        while signal_marked(mark, signum, spared) and time.monotonic() < deadline:
+        while signal_marked(mark, session, signum, owner) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)

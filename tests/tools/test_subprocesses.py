@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import Program, Terminal, slow, soon, start_node
+from tests.tools.programs import PATIENCE_S, Program, Terminal, slow, soon, start_node
+from tests.tools.test_store_process import pids
 from tests.tools.workers.applications import (
     call,
     events,
@@ -34,9 +35,9 @@ def start_children() -> list[int]:
     forked.start()
     return [
         forked.pid,
-        shell("sleep 200 & echo $!", start_new_session=True, env={}),
-        shell("trap '' TERM; echo $$; exec sleep 200", start_new_session=True),
-        shell("trap 'sleep 0.1; echo >> tidied; exit' TERM; sleep 200 & echo $!; wait", start_new_session=True),
+        shell("sleep 200 & echo $!", process_group=0, env={}),
+        shell("trap '' TERM; echo $$; exec sleep 200", process_group=0),
+        shell("trap 'sleep 0.1; echo >> tidied; exit' TERM; sleep 200 & echo $!; wait", process_group=0),
     ]
 """
 GUARDED = f"""
@@ -44,6 +45,7 @@ import os, time
 from zmesh.tools.subprocesses import start_guard
 start_guard()
 {CHILDREN}
+print("daemon", shell("sleep 200 >/dev/null 2>&1 & echo $!", start_new_session=True))
 print("started", os.getpid(), *start_children(), flush=True)
 input()
 """
@@ -58,11 +60,12 @@ def children_of(pid: int) -> list[int]:
 
 
 @pytest.mark.parametrize("end", ["kill", *slow("exit", "kill the group")])
-def test_all_descendants_end_with_their_process_and_no_others(tmp_path: Path, end: str) -> None:
+def test_descendants_end_with_their_process_unless_they_have_left_its_session(tmp_path: Path, end: str) -> None:
     program = [sys.executable, "-c", GUARDED]
     with Program(program, home=tmp_path) as ending, Program(program, home=tmp_path) as other:
         owner, *children = map(int, ending.line("started").split()[1:])
         strangers = list(map(int, other.line("started").split()[1:]))
+        daemons = [int(each.line("daemon").split()[1]) for each in (ending, other)]
         if end == "exit":
             ending.write("")
         else:
@@ -70,20 +73,32 @@ def test_all_descendants_end_with_their_process_and_no_others(tmp_path: Path, en
         for pid in children:
             wait_until_gone(pid)
         assert (tmp_path / "tidied").exists()
-        assert all(map(is_running, strangers))
+        survivors = list(filter(is_running, strangers + daemons))
+        for pid in daemons:
+            os.kill(pid, signal.SIGKILL)
+        assert survivors == strangers + daemons
 
 
-def test_a_process_without_subprocesses_takes_its_guard_with_it() -> None:
+@pytest.mark.slow
+def test_a_node_has_only_the_children_of_its_code(tmp_path: Path) -> None:
+    write_app(tmp_path, "@zmesh.function(durable=True)\ndef job() -> None: ...")
+    with start_node(tmp_path, "--name", "desk", "--agent", "app") as node:
+        node.event("banner")
+        soon(lambda: "desk/store" in pids(tmp_path), "no store node has started")
+        assert children_of(call(tmp_path, "whoami")[1]) == []  # or a loop over os.wait() would never end
+
+
+def test_the_guard_is_no_child_and_ends_with_a_process_that_has_no_subprocesses() -> None:
     source = """if True:
-        import atexit, os
+        import os
         from zmesh.base.process.portability import process_parents
         from zmesh.tools.subprocesses import start_guard
-        def count(): print(list(process_parents().values()).count(os.getpid()))
-        atexit.register(count)
         start_guard()
-        count()
+        print(list(process_parents().values()).count(os.getpid()))
     """
-    assert subprocess.check_output([sys.executable, "-c", source]).split() == [b"1", b"0"]
+    # The guard shares the standard error, so this also waits for the guard.
+    output = subprocess.check_output([sys.executable, "-c", source], stderr=subprocess.STDOUT, timeout=PATIENCE_S)
+    assert output == b"0\n"
 
 
 @pytest.mark.slow
@@ -151,6 +166,24 @@ def test_a_busy_pool_does_not_keep_a_stopped_node_alive(tmp_path: Path) -> None:
         node.signal(signal.SIGTERM)
         assert node.wait() == (0, "")
         assert not is_running(int(notes(tmp_path)[0]))
+
+
+@pytest.mark.slow
+def test_a_process_of_multiprocessing_that_has_left_the_session_survives(tmp_path: Path) -> None:
+    source = """if True:
+        import multiprocessing, os, time
+        from zmesh.tools.subprocesses import limit_wait_for_pools
+        detached = multiprocessing.Event()
+        def serve(): os.setsid(); os.closerange(0, 3); detached.set(); time.sleep(200)
+        (daemon := multiprocessing.Process(target=serve)).start()
+        detached.wait()
+        print(daemon.pid, flush=True)
+        limit_wait_for_pools(7)
+    """.replace("multiprocessing.", "multiprocessing.get_context('fork').")
+    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, timeout=PATIENCE_S, check=False)
+    assert is_running(int(ended.stdout))
+    os.kill(int(ended.stdout), signal.SIGKILL)
+    assert ended.returncode == 7
 
 
 @pytest.mark.slow

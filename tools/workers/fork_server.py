@@ -39,7 +39,7 @@ def main(descriptor: int) -> int:
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
         signal.signal(signum, _ignore)
     HashSeed()  # removes the seed from the environment
-    adopts_orphans = adopt_orphans()
+    adopt_orphans()
     _preload()
     stabilize_set_literals()
     with socket.socket(fileno=descriptor) as supervisor:
@@ -51,9 +51,9 @@ def main(descriptor: int) -> int:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.argv[:] = ["zmesh-node"]
-    start_guard(detached=adopts_orphans)
+    start_guard()
     code = worker.main(channel)
-    limit_wait_for_pools()
+    limit_wait_for_pools(code)
     return code
 
 

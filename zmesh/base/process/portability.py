@@ -495,10 +495,10 @@ def process_age_s(pid: int) -> float:
     return 0.0
 
 
-def adopt_orphans() -> bool:
-    """Become the parent of orphaned descendants, which the caller must then reap. Returns whether that is possible."""
-    prctl = c_function("prctl")
-    return prctl is not None and prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
+def adopt_orphans() -> None:
+    """Become the parent of orphaned descendants, if the system allows it. The caller must then reap them."""
+    if (prctl := c_function("prctl")) is not None:
+        prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def mark_descendants() -> int | None:
@@ -512,12 +512,20 @@ def mark_descendants() -> int | None:
     return None
 
 
-def signal_marked(mark: int, signum: int, spared: Sequence[int]) -> bool:
-    """Signal the running processes that have the mark of ``mark_descendants``. Returns whether there were any."""
+def is_in_session(pid: int, session: int) -> bool:
+    """False if the process has ended."""
+    try:
+        return os.getsid(pid) == session
+    except OSError:
+        return False
+
+
+def signal_marked(mark: int, session: int, signum: int, spared: int) -> bool:
+    """Signal the processes of a session that have the mark of ``mark_descendants``. Returns whether there were any."""
     has_found = False
-    for pid in sorted(process_parents().keys() - spared):
+    for pid in sorted(process_parents().keys() - {spared}):
         with suppress(OSError):  # it has ended, or belongs to another user
-            if b" %d " % mark in (PROC / f"{pid}/limits").read_bytes():
+            if is_in_session(pid, session) and b" %d " % mark in (PROC / f"{pid}/limits").read_bytes():
                 os.kill(pid, signum)
                 has_found = True
     return has_found

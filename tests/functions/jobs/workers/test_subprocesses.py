@@ -34,6 +34,14 @@ async def in_thread() -> None:
     asyncio.create_task(asyncio.to_thread(helper.wait))
     await asyncio.to_thread(subprocess.run, PROGRAM, shell=True, input=b"x", stdout=subprocess.PIPE)
 """
+DETACHING = """
+import subprocess
+
+@zmesh.function(durable=True)
+def detaching() -> None:
+    daemon = "setsid sh -c 'echo $$ >> notes.txt; exec sleep 200' >/dev/null 2>&1"
+    subprocess.run(f"cat; echo $$ >> notes.txt; {daemon} & wait", shell=True, input=b"x", stdout=subprocess.PIPE)
+"""
 SHARED = """
 import subprocess
 
@@ -62,6 +70,22 @@ def test_a_cancelled_or_timed_out_job_kills_only_the_subprocess_that_it_waits_fo
         for awaited in pids[1::2]:
             wait_until_gone(awaited)
         assert all(map(is_running, pids[::2]))
+
+
+@pytest.mark.slow
+def test_a_cancelled_job_spares_a_daemon_that_its_subprocess_has_started(tmp_path):
+    write_app(tmp_path, DETACHING)
+    with start_node(tmp_path, "--agent", "app") as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+            job = mesh.remote("detaching").spawn()
+            soon(lambda: len(notes(tmp_path)) == 2, "the daemon does not start")
+            awaited, daemon = map(int, notes(tmp_path))
+            job.cancel()
+            wait_until_gone(awaited)
+            mesh.remote("whoami")()
+    assert is_running(daemon)
+    os.kill(daemon, signal.SIGKILL)
 
 
 @pytest.mark.slow

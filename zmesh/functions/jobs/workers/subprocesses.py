@@ -14,7 +14,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, TypeAlias
 
-from zmesh.base.process.portability import process_age_s, process_parents
+from zmesh.base.process.portability import is_in_session, process_age_s, process_parents
 
 Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
 _WAITS: Final = ("wait", "communicate")
@@ -29,7 +29,8 @@ def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_
 
 
 def kill_with_descendants(process: Subprocess) -> None:
-    parents = process_parents()
+    """Spares a process that has left this session, as a daemon does, and its descendants."""
+    parents = {pid: parent for pid, parent in process_parents().items() if is_in_session(pid, os.getsid(0))}
     pids = [process.pid] if process.returncode is None and parents.get(process.pid) == os.getpid() else []
     for pid in pids:
         with suppress(OSError):
