@@ -145,6 +145,72 @@ async def test_store_full_reaches_the_caller_of_an_actor_through_every_host(mesh
             await node.remote(Note.resize, key=key)(1)
 
 
+@zmesh.function
+async def forward(context: zmesh.Context, key: str, padding: bytes = b"") -> None:
+    await context.network.state.strong(key).put(b"")
+    await context.network.remote(Note.resize, key=key)(1)
+
+
+@zmesh.function
+async def forward_each(context: zmesh.Context, keys: list[str]):
+    for key in keys:
+        yield await context.network.remote(forward)(key)
+
+
+JOB_CALLS = {
+    "actor": lambda remote, key: remote(Note.resize, key=key)(1),
+    "function": lambda remote, key: remote(forward)(key),
+    "large": lambda remote, key: remote(forward)(key, bytes(100 * KIB)),
+    "stream": lambda remote, key: remote("forward_each")(keys=[key + "1", key + "2"]),
+}
+
+
+@pytest.mark.parametrize("how", JOB_CALLS)
+@simulated
+async def test_full_store_admits_what_a_job_calls_on_any_node_and_refuses_other_callers(mesh, how):
+    @zmesh.function(durable=True)
+    async def finish(context: zmesh.Context) -> None:
+        await context.input("Continue?", bool)
+        for key in "abcd":
+            await JOB_CALLS[how](context.network.remote, key)
+
+    node = await serving(mesh, hoard, finish, Note, store_limit_bytes=MIB)
+    other = await mesh.node("other", voter=False)
+    for served in Note, forward, forward_each:
+        await other.serve(served)
+    await JOB_CALLS[how](node.remote, "before")  # This caches a route, which the job must not use.
+    job = await node.remote(finish).spawn()
+    await fill(node)
+    await job.answer(True)
+    await job.result(10.0)
+    with pytest.raises(zmesh.NetworkError, match=REFUSAL):
+        await JOB_CALLS[how](node.remote, "after")
+
+
+@simulated
+async def test_full_store_refuses_a_task_that_outlives_the_call_of_a_job(mesh):
+    tasks = []
+    has_returned = asyncio.Event()
+
+    async def write_later(network):
+        await has_returned.wait()
+        await network.state.strong("late").put(b"")
+
+    async def start(context: zmesh.Context) -> None:
+        tasks.append(asyncio.create_task(write_later(context.network)))
+
+    @zmesh.function(durable=True)
+    async def call(context: zmesh.Context) -> None:
+        await context.network.remote(start)()
+
+    node = await serving(mesh, hoard, call, start, store_limit_bytes=MIB)
+    await (await node.remote(call).spawn()).result()
+    await fill(node)
+    has_returned.set()
+    with pytest.raises(zmesh.StoreFull):
+        await tasks[0]
+
+
 def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partition():
     error = zmesh.StoreFull("no room")
     assert isinstance(error, zmesh.MinorityPartition)

@@ -208,7 +208,7 @@ class Connection:
         request.wants_progress = on_progress is not None
         call = OpenCall(request, limits, on_progress)
         if "zmesh.node.network" in sys.modules:  # otherwise no handler runs in this process
-            request.deadline_s = _deadline_s()
+            _inherit_from_handler(request)
         if "opentelemetry.trace" in sys.modules:
             _trace(call, _tracing_of(self.node_id))
         try:
@@ -313,12 +313,14 @@ def _report(on_progress: OnProgress, data: bytes) -> None:
         )
 
 
-def _deadline_s() -> float | None:
-    """What is left of the deadline of the request that this task or thread handles."""
+def _inherit_from_handler(request: Request) -> None:
+    """Pass on the deadline of the request that this task or thread handles, and whether a job is waiting for it."""
+    from zmesh.messaging.job_work import is_job_work
     from zmesh.messaging.pending_requests import DEADLINE
 
     deadline = DEADLINE.get()
-    return None if deadline is None else deadline - time.monotonic()
+    request.deadline_s = None if deadline is None else deadline - time.monotonic()
+    request.is_job_work = is_job_work()
 
 
 @lru_cache(1)

@@ -12,6 +12,7 @@ Modules:
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
 - ``pacing``: whether a message is sent at once, or with the next batch.
 - ``pending_requests``: requests that await a reply, and deadline propagation.
+- ``job_work``: the flag of requests that a job is waiting for, which a full store admits.
 - ``runtime``: ``NodeRuntime``, the clocks, limits and counters that all messaging code shares.
 - ``validation``: checks of users' arguments.
 - ``losses``: accounting for messages that were not delivered or not handled.

@@ -51,6 +51,7 @@ from zmesh.messaging.protocol.frames import (
     checked_progress,
     encode_control,
     encode_failure,
+    of_job,
     trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -243,6 +244,7 @@ class Route:
     __slots__ = (
         "encoding",
         "from_agent",
+        "is_job_work",
         "kind",
         "message_type",
         "outbox",
@@ -264,6 +266,7 @@ class Route:
         ttl_ms: int,
         trace: TraceHeaders | None = None,
         encoding: Encoding = BYTES,
+        is_job_work: bool = False,
     ) -> None:
         self.outbox = outbox
         self.kind = kind
@@ -274,11 +277,12 @@ class Route:
         self.ttl_ms = ttl_ms
         self.trace = trace
         self.encoding = encoding
+        self.is_job_work = is_job_work
         self.payloads: list[bytes] | None = None  # of this route's open record group, if it has one
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open record group."""
-        fields = self.message_type, self.priority, self.ttl_ms, self.trace, self.encoding
+        fields = self.message_type, self.priority, self.ttl_ms, self.trace, self.encoding, self.is_job_work
         return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *fields)
 
     @property
@@ -665,6 +669,8 @@ class Outbox(SendQueue):
         )
         if make is EncodedRecordGroup:
             record_group.encoding = route.encoding
+        if route.is_job_work:
+            record_group = of_job(record_group)
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             record_group.correlations = self.correlations = []
         if trace is not None:
@@ -673,7 +679,7 @@ class Outbox(SendQueue):
         if self.frame_bytes > FRAME_BYTES:  # a smaller frame stays far below ``MAX_PART_BYTES`` with any headers
             self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
-        return record_group  # type: ignore[no-any-return]  # one of the four
+        return record_group  # type: ignore[no-any-return]  # one of these classes
 
     def end_record_group(self) -> None:
         """Let the next record start a new record group."""

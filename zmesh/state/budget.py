@@ -16,6 +16,7 @@ from zmesh.base.model import show_size
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import MinorityPartition, NetworkError
+from zmesh.messaging.job_work import is_job_work
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Get, KeyValueStore, Put, ReadResult
 
@@ -105,9 +106,6 @@ class UsageWarning:
 
 class BudgetedJobs(Protocol):
     """What the budget needs from the job service, which is in a higher layer."""
-
-    def is_in_job(self) -> bool:
-        """Whether the current task belongs to a running job."""
 
     async def make_room(self) -> None:
         """Delete the oldest finished jobs."""
@@ -223,10 +221,11 @@ class StoreBudget:
     async def admit(self, size: int, timeout_s: float) -> AbstractContextManager[str]:
         """Reserve bytes while a block writes new work: ``with await budget.admit(size, timeout_s) as refusal``.
 
-        ``refusal`` is "" if the bytes fit, and otherwise the cause and remedy. What a running job writes always fits.
-        Raises ``MinorityPartition``. Every write passes here, and ``asynccontextmanager`` would slow it measurably.
+        ``refusal`` is "" if the bytes fit, and otherwise the cause and remedy. The writes of a running job, and of
+        the handlers that it waits for, always fit. Raises ``MinorityPartition``. Every write passes here, and
+        ``asynccontextmanager`` would slow it measurably.
         """
-        if not size or (self._jobs is not None and self._jobs.is_in_job()):
+        if not size or is_job_work():
             return nullcontext("")
         size += KEY_BYTES
         is_outdated = 0 < self.usage.limit_bytes < self._unmeasured_bytes * UNMEASURED_DIVISOR

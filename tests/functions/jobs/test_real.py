@@ -15,6 +15,7 @@ import pytest
 
 import zmesh
 from perf.harness.servers import free_port, node_port
+from tests.functions.jobs.test_jobs import until
 from tests.functions.test_examples import worker
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import config
@@ -119,6 +120,45 @@ def test_a_plain_job_that_waits_for_its_child_frees_its_slot_and_its_thread(tmp_
             return await (await network.remote(count).spawn(2)).result(PATIENCE_S)
 
     assert asyncio.run(main()) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["raft", pytest.param("etcd", marks=pytest.mark.system)])
+def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job_calls(tmp_path, store):
+    settings = {}
+
+    def note(key: str) -> None:
+        with zmesh.connect() as own, zmesh.connect(config(tmp_path, None, **settings)) as attached:
+            own.state.strong(f"{key} own").put(b"")
+            attached.state.strong(f"{key} attached").put(b"")
+
+    @zmesh.function(durable=True)
+    async def overflow(context: zmesh.Context) -> None:
+        await context.step(bytes, 1200 * 1024)
+        await context.input("Continue?", bool)
+        await context.network.remote(note)("job")
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "a", store_limit_bytes=2**20, **settings)) as network:
+            await network.serve(note)
+            await network.serve(overflow)
+            job = await network.remote(overflow).spawn()
+            await until(job, zmesh.JobState.ASKING)
+            async with asyncio.timeout(PATIENCE_S):
+                while (await network.state.strong_usage()).used_bytes <= 2**20:  # noqa: ASYNC110  # etcd counts late
+                    await asyncio.sleep(0.05)
+            with pytest.raises(zmesh.HandlerFailed, match="StoreFull"):
+                await network.remote(note)("call")
+            await job.answer(True)
+            await job.result(PATIENCE_S)
+
+    if store == "raft":
+        asyncio.run(main())
+    else:
+        need_etcd()
+        with Etcd(tmp_path / "etcd") as etcd:
+            settings["strong"] = etcd.address
+            asyncio.run(main())
 
 
 def test_an_exit_in_a_task_of_a_job_fails_only_that_job(tmp_path):

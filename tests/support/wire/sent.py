@@ -11,6 +11,7 @@ from zmesh.messaging.protocol.frames import (
     EncodedRecordGroup,
     EncodedTopicRecordGroup,
     Frame,
+    JobRecordGroup,
     MultiTraceRecordGroup,
     RankedTopicRecordGroup,
     RecordGroup,
@@ -34,7 +35,10 @@ def _plain(traced: RecordGroup | TopicRecordGroup | DurableRecord) -> RecordGrou
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
 
-def _record_group_as_sent(record_group: EncodedRecordGroup) -> RecordGroup:
+def _record_group_as_sent(record_group: JobRecordGroup) -> RecordGroup:
+    if record_group.is_job_work:
+        return record_group
+    record_group = EncodedRecordGroup(*astuple(record_group)[:-1])
     if record_group.encoding:
         return record_group
     record_group = MultiTraceRecordGroup(*astuple(record_group)[:-1])

@@ -64,6 +64,7 @@ from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool
+from zmesh.messaging.job_work import as_job_work
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.large_values import collect_chunks
@@ -254,7 +255,7 @@ class Execution(JobInvocation):
     async def _call_function(self, data: Sequence[KeyValue], deadline: float) -> StoredResult:
         server = self._context.server
         tracing = self._runtime.tracing
-        with tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
+        with as_job_work(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
                 self._claim.update(trace=headers)  # Later attempts continue this trace.

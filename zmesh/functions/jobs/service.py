@@ -67,9 +67,6 @@ class JobService:
         self._supervisor: WorkerSupervisor | None = None
         self._strong.budget.register_jobs(self)
 
-    def is_in_job(self) -> bool:
-        return current_scope() is not None
-
     async def make_room(self) -> None:
         """Delete finished jobs of all functions that this node may serve, since some may have no worker."""
         with suppress(NetworkError):

@@ -179,6 +179,7 @@ class RecordDispatcher:
         )
         batch.is_stream = kind is STREAM
         batch.is_of_link = origin.node_id != self._runtime.node_id
+        batch.is_job_work = record_group.is_job_work
         batch.trace = NO_TRACE
         if trace := getattr(record_group, "trace", None):
             self._runtime.tracing.follow()

@@ -14,7 +14,7 @@ from typing import Final
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.messaging.outbox import Label, Outbox, PriorityLock, Route
-from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Kind, RecordGroup, traced, with_encoding
+from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Kind, RecordGroup, of_job, traced, with_encoding
 from zmesh.messaging.protocol.session import SendSession
 from zmesh.transport.interfaces import Transport
 
@@ -298,6 +298,8 @@ class LargePayloadSender:
         if route.trace is not None:
             record_group = traced(record_group, route.trace)
         record_group = with_encoding(record_group, route.encoding)
+        if route.is_job_work:
+            record_group = of_job(record_group)
         attachment = view[offset:end]
         self._outbox.flush()
         number = self._outbox.next_record

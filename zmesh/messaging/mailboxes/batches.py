@@ -43,6 +43,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
     agent_id: int = 0  # in whose backlog it waits
+    is_job_work: bool = False  # a job is waiting for these requests
 
     def cancel(self, numbers: dict[int, None]) -> int:
         """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""

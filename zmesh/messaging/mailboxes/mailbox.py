@@ -23,6 +23,7 @@ from zmesh.base.model import Overflow
 from zmesh.base.process.timers import Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
+from zmesh.messaging.job_work import as_job_work
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
@@ -210,10 +211,14 @@ class Mailbox:
         count = batch.left
         self._starting_batch = batch
         self._handlers.last_started = self
-        begin = self._run if batch.reply_to is None else self._answer
+        begin = self._run if batch.reply_to is None else self._answer_job if batch.is_job_work else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
-        elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
+        elif (
+            self._deferring_handler is not None
+            and batch.reply_to
+            and not (batch.is_stream or batch.is_durable or batch.is_job_work)
+        ):
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
@@ -443,6 +448,10 @@ class Mailbox:
                 self._finished(batch, work)
                 return
 
+    async def _answer_job(self, batch: Batch, work: RunningHandler) -> None:
+        with as_job_work():
+            await self._answer(batch, work)
+
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
         """Handle a batch of requests like ``_run``, and send the answers. Expired or cancelled requests are skipped."""
         handler = self._handler
@@ -585,7 +594,7 @@ class Mailbox:
         """Set a second handler that answers plain requests faster, because it needs no asyncio task.
 
         ``handler`` returns bytes or a ``DeferredReply``, and must give the same answers as the main handler. The main
-        handler still gets one-way messages, streams, durable messages and traced requests.
+        handler still gets one-way messages, streams, durable messages, traced requests and those of jobs.
         """
         self._deferring_handler = handler
 

@@ -158,8 +158,9 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     ids: list[str] | None = None
     timestamps: list[_Timestamp] | None = None
     part: tuple[_Number, _Number] | None = None
-    # This is a class-level default, and is not serialized. The subclass ``EncodedRecordGroup`` makes it a field.
+    # These are class-level defaults, and are not serialized. The subclasses below make them fields.
     encoding = Encoding.BYTES
+    is_job_work = False
 
 
 class TracedRecordGroup(RecordGroup):
@@ -182,6 +183,19 @@ class EncodedRecordGroup(MultiTraceRecordGroup):
     """A record group that says how its payloads are encoded. Older nodes ignore the ``encoding`` field."""
 
     encoding: Encoding = Encoding.BYTES
+
+
+class JobRecordGroup(EncodedRecordGroup):
+    """A record group that says whether a job is waiting for its requests. Older nodes ignore ``is_job_work``."""
+
+    is_job_work: bool = False
+
+
+def of_job(record_group: RecordGroup) -> JobRecordGroup:
+    """Return a copy of the record group that is flagged as the work of a job."""
+    flagged = JobRecordGroup(*msgspec.structs.astuple(record_group))
+    flagged.is_job_work = True
+    return flagged
 
 
 def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
@@ -250,7 +264,7 @@ class FeatureFrame(BundleFrame):
 class ReceivedFrame(FeatureFrame):
     """The type that incoming frames are decoded to. It includes all optional fields."""
 
-    record_groups: list[EncodedRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+    record_groups: list[JobRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
 
 class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):

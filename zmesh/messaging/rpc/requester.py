@@ -17,6 +17,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority, MessageType
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
+from zmesh.messaging.job_work import JOB_WORK, is_job_work
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
 from zmesh.messaging.pending_requests import FollowedRequest, OnProgress, is_callers_error, ttl_of
@@ -195,7 +196,7 @@ class Requester:
         if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
             return None
         outbox = route.outbox
-        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
+        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES or JOB_WORK.get():
             return None
         request = self.requests.expect(route, timeout_s, followed)
         outbox.add_request(request, data)
@@ -233,8 +234,10 @@ class Requester:
         self._last_ttl = ttl_of(timeout_s)
         key = (to, settings, self._last_ttl[0])
         trace = self._tracing.headers()
+        is_of_job = is_job_work()
+        is_cacheable = trace is None and not is_of_job
         route = self.routes.get(key)
-        if route is None or route.outbox.closed is not None or trace is not None:
+        if route is None or route.outbox.closed is not None or not is_cacheable:
             self._check_open()
             outbox = self._outbox_to(to)
             priority = int(settings.priority)
@@ -248,10 +251,11 @@ class Requester:
                 key[2],
                 trace,
                 settings.encoding,
+                is_of_job,
             )
             if len(self.routes) >= MAX_ROUTES:
                 self.routes.clear()
-            if trace is None:
+            if is_cacheable:
                 self.routes[key] = route
         return route
 

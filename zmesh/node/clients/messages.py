@@ -193,6 +193,7 @@ class Request(Struct, tag="request", omit_defaults=True):
     wants_progress: bool = False
     deadline_s: float | None = None  # what is left of the deadline of the handler that makes the call
     trace: dict[str, str] | None = None
+    is_job_work: bool = False  # a job is waiting for the code that makes the call
 
 
 class ClientCredit(Struct, tag="credit"):

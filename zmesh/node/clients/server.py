@@ -20,6 +20,7 @@ from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_o
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
 from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
+from zmesh.messaging.job_work import as_job_work
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.node.clients.messages import (
@@ -382,12 +383,13 @@ class ClientConnection(asyncio.Protocol):
     async def _serve(self, request: Request) -> None:
         """Reports every failure itself, which saves the callback of ``Tasks`` and its iteration of the event loop."""
         kind = ReplyKind.RESULT
+        perform = self._perform_for_job if request.is_job_work else self._perform
         try:
             if request.trace is None:
-                data = await self._perform(request)
+                data = await perform(request)
             else:
                 with self._server.network.continue_trace(request.trace):
-                    data = await self._perform(request)
+                    data = await perform(request)
         except NetworkError as error:
             # A node that shuts down withdraws its functions. Such a call has not run, and the next node may take it.
             is_withdrawn = self._server.is_closing and isinstance(error, UnknownFunction)
@@ -400,6 +402,10 @@ class ClientConnection(asyncio.Protocol):
         if self._open.pop(request.id, None) is not None:
             self._send(kind, request.id, data)
             self._close_if_done()
+
+    async def _perform_for_job(self, request: Request) -> bytes:
+        with as_job_work():
+            return await self._perform(request)
 
     async def _perform(self, request: Request) -> bytes:
         if request.deadline_s is not None:
