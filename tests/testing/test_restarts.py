@@ -5,6 +5,7 @@ import itertools
 from dataclasses import dataclass, field, make_dataclass
 
 import httpx
+import httpx2
 import pytest
 
 import zmesh
@@ -132,6 +133,34 @@ def test_steps_may_use_real_sockets(tmp_path):
         mesh.serve(count, middleware=[restart_after_every_step])
         job = mesh.remote(count).spawn(server.sockets[0].getsockname()[1])
         assert (job.result(PATIENCE_S), job.status().starts) == (["0", "1", "2"], 4)
+        mesh.run(lambda _: server.close())
+
+
+@pytest.mark.parametrize("package", [httpx, httpx2])
+def test_a_recorded_client_follows_the_proxy_variables(tmp_path, monkeypatch, package):
+    targets = []
+
+    async def answer(reader, writer):
+        targets.append((await reader.readuntil(b"\r\n\r\n")).split()[1].decode())
+        writer.write(b"HTTP/1.0 200 OK\r\n\r\n")
+        writer.close()
+
+    @zmesh.function(durable=True)
+    async def fetch(urls: list[str]) -> None:
+        for url in urls:
+            await client.get(url)
+
+    with LocalMesh(config_of(tmp_path)) as mesh:
+        server = mesh.run(lambda _: asyncio.start_server(answer, "127.0.0.1", 0))
+        port = server.sockets[0].getsockname()[1]
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        client = zmesh.step_transport(zmesh.step_transport(package.AsyncClient(verify=False)))
+        mesh.serve(fetch, middleware=[restart_after_every_step])
+        job = mesh.remote(fetch).spawn([f"http://127.0.0.2:{port}/proxied", f"http://127.0.0.1:{port}/direct"])
+        job.result(PATIENCE_S)
+        assert (targets, job.status().starts) == ([f"http://127.0.0.2:{port}/proxied", "/direct"], 3)
+        mesh.run(lambda _: client.aclose())
         mesh.run(lambda _: server.close())
 
 

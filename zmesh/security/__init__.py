@@ -11,6 +11,7 @@ on. All of this is kept in a key directory on each machine, which ``Keystore`` o
     inventory_file.py      the file of known machines and invitations
     propagation.py         ``Reach``: the machines on which a decision has taken effect
     tokens.py              tokens for clients of the gateway, which are not nodes
+    credentials.py         recognizes the credentials of other services in HTTP messages, and masks them
     encryption_at_rest.py  encrypts the files of a machine
     backup_file.py         the format of a backup
     protocol/              the rules of certificates and rulings, without I/O

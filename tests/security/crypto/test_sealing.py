@@ -70,6 +70,19 @@ def test_nobody_else_does_not_even_the_sender(members: Members) -> None:
             members.sealer(other).open(sealed, "notes")
 
 
+def test_data_for_all_members_can_be_read_only_in_their_mesh(members: Members) -> None:
+    encrypted = members.sealer("desk").encrypt_for_members(DATA)
+    assert members.sealer("lamp").decrypt_as_member(encrypted) == DATA
+    assert members.sealer("desk").encrypt_for_members(b"other")[:24] != encrypted[:24]
+    with pytest.raises(Refused, match="encrypted in another mesh"):
+        members.sealer("lamp", gate_secret=b"0" * 40).decrypt_as_member(encrypted)
+
+
+def test_stored_data_for_all_members_stays_readable(members: Members) -> None:
+    stored = bytes.fromhex("645cba58974ef73325a4cf1d6a5fd52d158b13cdb43383a14426b029e68bc7d47ddb781e6d8821c0bc030243")
+    assert members.sealer("desk", gate_secret=b"0" * 40).decrypt_as_member(stored) == b"1234"
+
+
 def test_it_counts_for_one_purpose(members: Members) -> None:
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "value of door")
     with pytest.raises(Refused, match="for the purpose 'value of door', not for 'value of safe'"):

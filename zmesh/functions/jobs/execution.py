@@ -268,7 +268,7 @@ class Execution(JobInvocation):
             set_label(self.record.uid, server.retry_policy, deadline, self.function)
             self._log.capture()
             try:
-                with root.entered(), LoopHooks.of(self._lifecycle.loop):
+                with root.entered(), LoopHooks.of(self._lifecycle.loop), self._attempt.credentials:
                     returned = await labelled(run_awaitable)(server.run_job(self, arguments))
             except Exception:
                 await self._let_steps_finish(root)
@@ -440,8 +440,8 @@ class Execution(JobInvocation):
         writes = self._journal.take_batch()
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
         error_type, text = describe_error(error)
-        text = text[:MAX_TEXT_CHARS]
-        traceback = with_headings(format_traceback(raised), self.function)
+        text = self._attempt.credentials.mask(text)[:MAX_TEXT_CHARS]
+        traceback = with_headings(self._attempt.credentials.mask(format_traceback(raised)), self.function)
         record, attempt_writes = self._end_attempt(
             record, "failed", error_type=error_type, error_text=text, traceback=traceback
         )
@@ -463,7 +463,8 @@ class Execution(JobInvocation):
         is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
         if isinstance(error, server.raises) and not is_final:
             expected = expected_error(error, server.raises)
-            record = replace(record, error_type=expected.error_type, details=expected.details)
+            details = self._attempt.credentials.mask(expected.details)
+            record = replace(record, error_type=expected.error_type, details=details)
             is_final = True
         else:
             logger.error("job %r of %s raised an exception", self.job_id, self.function, exc_info=raised)

@@ -10,6 +10,7 @@ agent as one to another, or the value of one key as that of another.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Callable, Collection
 from typing import Annotated, Final
@@ -181,6 +182,24 @@ class Sealer:
         if opened.node_id != sender:
             raise Refused(f"the message was sealed (end-to-end encrypted) by {opened.node_id}, but sent by {sender}")
         return opened.data
+
+    def encrypt_for_members(self, data: bytes) -> bytes:
+        """Encrypt data for every present and future member of the mesh, with a key that no store has."""
+        key = self._members_key()
+        # A nonce that is derived from the data needs no randomness, and reveals only whether two messages are equal.
+        nonce = hashlib.blake2b(data, digest_size=SecretBox.NONCE_SIZE, key=key[SecretBox.KEY_SIZE :]).digest()
+        return bytes(SecretBox(key[: SecretBox.KEY_SIZE]).encrypt(data, nonce))
+
+    def decrypt_as_member(self, encrypted: bytes) -> bytes:
+        """Reverse ``encrypt_for_members``. Raises ``Refused``."""
+        try:
+            return SecretBox(self._members_key()[: SecretBox.KEY_SIZE]).decrypt(encrypted)
+        except CryptoError:
+            raise Refused("the data was encrypted in another mesh, or was modified") from None
+
+    def _members_key(self) -> bytes:
+        """The first half encrypts, and the second half derives nonces. Stored data depends on this formula."""
+        return hashlib.blake2b(self._identity().gate_secret, person=b"zmesh members 1").digest()
 
     def _checked(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""

@@ -25,7 +25,7 @@ class City(pydantic.BaseModel):
     name: str
 
 
-http_client = httpx2.AsyncClient(transport=zmesh.step_transport(httpx2.AsyncHTTPTransport()))
+http_client = zmesh.step_transport(httpx2.AsyncClient())
 recorded_openai = openai.AsyncOpenAI(http_client=http_client)
 recorded_claude = anthropic.AsyncAnthropic(http_client=http_client).messages
 recorded_chat = ChatOpenAI(model="m", http_async_client=http_client)

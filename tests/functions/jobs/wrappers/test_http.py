@@ -1,21 +1,32 @@
 """The requests of a real httpx client as steps, in the simulator."""
 
 import asyncio
+import gzip
 import itertools
+import logging
 import os
+import re
+import zlib
 from contextlib import suppress
 
 import httpx
 import httpx2
+import msgspec
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import until
+from tests.functions.jobs.test_attempts import stored
+from tests.functions.jobs.test_jobs import serving, until
 from tests.support.meshes import simulated
+from zmesh.functions.jobs.replay.errors import MAX_LARGE_ERROR_BYTES
+from zmesh.node.network import node_of
 from zmesh.testing import restart_after_every_step
 
 pytestmark = pytest.mark.computes
 URL = "http://127.0.0.1/secret?key=secret"
+KEY = "sk-0123456789abcdef"
+SSE = "text/event-stream"
+AMAZON = "application/vnd.amazon.eventstream"
 
 
 class Server:
@@ -45,6 +56,10 @@ class Server:
                 raise error
 
 
+def client_of(answer, package=httpx, **options):
+    return zmesh.step_transport(package.AsyncClient(transport=package.MockTransport(answer), **options))
+
+
 async def spawn_with_restarts(mesh, function):
     node = await mesh.node("worker")
     await node.serve(zmesh.function(durable=True)(function), middleware=[restart_after_every_step])
@@ -61,7 +76,7 @@ async def test_a_replay_gets_the_recorded_responses(mesh, package):
         return [[each.status_code, each.text, each.headers.get("x-id"), len(each.cookies)] for each in responses]
 
     job = await spawn_with_restarts(mesh, ask)
-    assert await job.result() == [[201, "x", "7", 0], [429, "y", "7", 0], [200, "3a\n3b\n3c\n", None, 0]]
+    assert await job.result() == [[201, "x", "7", 1], [429, "y", "7", 1], [200, "3a\n3b\n3c\n", None, 0]]
     assert (server.requests, (await job.status()).starts) == (3, 4)
     first, _ = await job.steps()
     assert (first.name, first.result) == ("POST 127.0.0.1", "HTTP 201: x")
@@ -116,18 +131,20 @@ async def test_a_request_that_has_timed_out_is_not_sent_again(mesh, pause_s):
     assert server.requests == 2
 
 
+@pytest.mark.parametrize("encoding", ["identity", "gzip"])
 @simulated
-async def test_a_client_that_cancels_its_read_after_the_last_event_keeps_the_reply(mesh):
+async def test_a_client_that_cancels_its_read_after_the_last_event_keeps_the_reply(mesh, encoding):
     requests = []
 
     async def events(request):
-        requests.append(request.headers["Accept-Encoding"])
+        requests.append(request)
+        gzipped = zlib.compressobj(wbits=31)
         for chunk in (b"data: a reply of some length\n\ndata: [DO", b"NE]\n", b"\n"):
-            yield chunk
+            yield gzipped.compress(chunk) + gzipped.flush(zlib.Z_SYNC_FLUSH) if encoding == "gzip" else chunk
             await asyncio.sleep(0.01)
         await asyncio.Event().wait()
 
-    headers = {"Content-Type": "text/event-stream"}
+    headers = {"Content-Type": "text/event-stream", "Content-Encoding": encoding}
     transport = httpx.MockTransport(lambda request: httpx.Response(200, content=events(request), headers=headers))
 
     async def ask(context: zmesh.Context) -> str:
@@ -142,7 +159,7 @@ async def test_a_client_that_cancels_its_read_after_the_last_event_keeps_the_rep
         return await context.step(str, text)
 
     assert await (await spawn_with_restarts(mesh, ask)).result(1) == "data: a reply of some length\n\ndata: [DONE]\n\n"
-    assert requests == ["identity"]
+    assert len(requests) == 1
 
 
 @simulated
@@ -187,13 +204,245 @@ async def test_a_timestamp_in_every_request_delays_the_replay_only_once(mesh):
     assert await job.result(10) == list(range(20))
 
 
+# -- the same as outside a job -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("package", [httpx, httpx2])
+@simulated
+async def test_neither_a_request_nor_its_compressed_response_is_changed(mesh, package):
+    requests = []
+
+    def answer(request):
+        requests.append((request.headers.raw, request.content))
+        return package.Response(200, content=gzip.compress(b"hello", mtime=0), headers={"Content-Encoding": "gzip"})
+
+    async def ask() -> list:
+        response = await client_of(answer, package).post(URL, content="hi")
+        return [response.text, dict(response.headers)]
+
+    job = await spawn_with_restarts(mesh, ask)
+    assert await job.result() == await ask()
+    assert requests == [requests[0]] * 2
+    assert [step.result for step in await job.steps()] == ["HTTP 200: hello"]
+
+
+@pytest.mark.parametrize("kind", [AMAZON, "application/x-ndjson", "application/jsonl", "Text/Event-Stream"])
+@simulated
+async def test_each_kind_of_event_stream_arrives_live(mesh, kind):
+    has_read = asyncio.Event()
+
+    async def events():
+        yield b"first"
+        await has_read.wait()
+        yield b" second"
+
+    client = client_of(lambda _: httpx.Response(200, content=events(), headers={"Content-Type": kind}))
+
+    async def ask() -> bytes:
+        body = b""
+        async with client.stream("GET", URL) as response:
+            async for chunk in response.aiter_bytes():
+                body += chunk
+                has_read.set()
+        return body
+
+    assert await (await spawn_with_restarts(mesh, ask)).result(10) == b"first second"
+
+
+@simulated
+async def test_a_session_survives_redirects_challenges_and_restarts_without_a_second_login(mesh):
+    paths = []
+
+    def answer(request):
+        paths.append(request.url.path)
+        if request.url.path == "/home":
+            return httpx.Response(200, text=request.headers["Cookie"])
+        if "Authorization" not in request.headers:
+            challenge = 'Digest realm="shop", nonce="1"'
+            return httpx.Response(401, headers={"WWW-Authenticate": challenge, "Set-Cookie": "tries=1"})
+        return httpx.Response(303, headers={"Location": "/home", "Set-Cookie": "session=2"})
+
+    async def visit() -> list[str]:
+        client = client_of(answer, follow_redirects=True)
+        response = await client.post("http://127.0.0.1/enter", auth=httpx.DigestAuth("ada", "1234"))
+        return sorted(response.text.split("; "))
+
+    assert await (await spawn_with_restarts(mesh, visit)).result() == ["session=2", "tries=1"]
+    assert paths == ["/enter", "/enter", "/home"]
+
+
+# -- errors inside a stream --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "requests"),
+    [
+        (SSE, b"event: error\r\ndata: overloaded\r\n\r\n", 2),
+        (SSE, b'data: {"id": 1, "error": {"code": 502}}\n\ndata: [DONE]\n\n', 2),
+        (SSE, b'data: {"type": "error", "code": "server_error"}\n\n', 2),
+        (SSE, b'data: {"type": "response.failed", "response": {"error": {}}}\n\n', 2),
+        ("application/x-ndjson", b'{"text": "a"}\n{"error": "out of memory"}\n', 2),
+        (AMAZON, b"\x0d:message-type\x07\x00\x09exception{}", 2),
+        (AMAZON, b"\x0d:message-type\x07\x00\x05event{}", 1),
+        (SSE, b'data: {"error": null, "text": "event: error"}\n\ndata: ["error"]\n\ndata: "error\n\n', 1),
+        ("application/x-ndjson", b'{"error": "in the first row"}\n{"row": 2}\n', 1),
+        ("application/json", b'{"error": "a part of the result"}', 1),
+    ],
+)
+@simulated
+async def test_a_retry_asks_again_only_if_the_stream_has_reported_an_error(mesh, kind, body, requests):
+    sent = []
+
+    def answer(request):
+        sent.append(request)
+        headers = {"Content-Type": kind, "Content-Encoding": "gzip"}
+        return httpx.Response(200, content=gzip.compress(body), headers=headers)
+
+    @zmesh.function(durable=True, retries=1)
+    async def ask() -> None:
+        async with client_of(answer).stream("POST", URL) as response:
+            async for _ in response.aiter_bytes():
+                raise LookupError
+
+    node = await serving(mesh, ask)
+    with pytest.raises(zmesh.HandlerFailed, match="LookupError"):
+        await (await node.remote(ask).spawn()).result()
+    assert len(sent) == requests
+
+
+@pytest.mark.parametrize("status", [200, 500])
+@simulated
+async def test_a_long_failure_that_the_job_handles_is_replayed_in_full(mesh, status):
+    body = os.urandom(300_000) + b"\nevent: error\n\n"
+    responses = [httpx.Response(status, content=body, headers={"Content-Type": SSE})]
+
+    async def ask() -> bool:
+        return (await client_of(lambda _: responses.pop()).get(URL)).content == body
+
+    assert await (await spawn_with_restarts(mesh, ask)).result()
+
+
+@simulated
+async def test_a_failure_that_is_too_long_to_record_blocks_the_replay(mesh):
+    client = client_of(lambda _: httpx.Response(500, content=os.urandom(MAX_LARGE_ERROR_BYTES)))
+
+    async def ask() -> None:
+        await client.get(URL)
+
+    with pytest.raises(zmesh.HandlerFailed, match="which could not be recorded"):
+        await (await spawn_with_restarts(mesh, ask)).result()
+
+
+# -- credentials -------------------------------------------------------------------------------------------------------
+
+
+async def readable_bytes(node):
+    """Return what the store has of all jobs, together with the content of each zlib stream in it."""
+    data = b"".join(entry.value for entry in await stored(node, ""))
+    for start in re.finditer(rb"x\x9c", data):
+        with suppress(zlib.error):
+            data += zlib.decompressobj().decompress(data[start.start() :])
+    return data
+
+
+@pytest.mark.parametrize(
+    ("status", "response"),
+    [
+        (200, {"json": {"access_token": KEY}}),
+        (200, {"content": gzip.compress(f"token={KEY}".encode()), "headers": {"Content-Encoding": "gzip"}}),
+        (200, {"headers": {"Set-Cookie": f"id={KEY}"}}),
+        (403, {"headers": {"Set-Cookie": f"id={KEY}"}}),
+        (403, {"headers": {"X-Auth-Token": KEY}}),
+    ],
+)
+@simulated
+async def test_a_granted_credential_is_replayed_but_cannot_be_read_in_the_store(mesh, status, response):
+    responses = [httpx.Response(status, **response)]
+
+    @zmesh.function(durable=True)
+    async def ask(context: zmesh.Context) -> bool:
+        granted = await client_of(lambda _: responses.pop()).get(URL)
+        await context.input("Continue?")
+        return KEY in f"{granted.text} {granted.headers.raw}" and "zmesh" not in str(granted.headers)
+
+    node = await mesh.node("worker")
+    await node.serve(ask, middleware=[restart_after_every_step])
+    job = await node.remote(ask).spawn()
+    await until(job, zmesh.JobState.ASKING)
+    assert KEY.encode() not in await readable_bytes(node)
+    await job.answer("yes")
+    assert await job.result()
+
+
+class Rejected(Exception):
+    def __init__(self, url):
+        self.url = url
+
+    def __str__(self):
+        return f"{self.url} is rejected"
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("failure", ["header", "status", "echo", "own"])
+@simulated
+async def test_a_sent_credential_appears_in_no_error_traceback_or_log(mesh, caplog, failure, is_in_step):
+    caplog.set_level(logging.DEBUG, "httpx")
+    caplog.set_level(logging.DEBUG, "httpcore")
+
+    def answer(request):
+        logging.getLogger("httpcore.http11").debug("Set-Cookie: id=%s", KEY[::-1])
+        if failure == "header":
+            raise httpx.LocalProtocolError(f"Illegal header value {KEY!r}") from ValueError(KEY.encode())
+        return httpx.Response(401, text=f"{KEY} is wrong")
+
+    async def request() -> None:
+        response = await client_of(answer).get("http://127.0.0.1", params={"api_key": KEY})
+        if failure == "status":
+            response.raise_for_status()
+        raise Rejected(str(response.url)) if failure == "own" else LookupError(response.text)
+
+    @zmesh.function(durable=True, raises=Rejected)
+    async def ask(context: zmesh.Context) -> None:
+        await (context.step(request) if is_in_step else request())
+
+    node = await serving(mesh, ask)
+    job = await node.remote(ask).spawn()
+    status = await until(job, zmesh.JobState.FAILED)
+    assert "*" * len(KEY) in status.error_text
+    data = await readable_bytes(node)
+    assert KEY.encode() not in data
+    assert KEY[::-1].encode() not in data
+    assert not any(KEY in caplog.handler.format(each) for each in caplog.records if each.name == "zmesh.jobs")
+
+
+@simulated
+async def test_a_response_that_was_encrypted_in_another_mesh_blocks_the_job(mesh):
+    client = client_of(lambda _: httpx.Response(200, json={"token": KEY}))
+
+    @zmesh.function(durable=True)
+    async def ask(context: zmesh.Context) -> None:
+        await client.get(URL)
+        await context.input("Continue?")
+
+    node = await mesh.node("worker")
+    worker = await node.serve(ask)
+    job = await node.remote(ask).spawn()
+    await until(job, zmesh.JobState.ASKING)
+    await worker.close()
+    home = node_of(node).home
+    home.identity = msgspec.structs.replace(home.identity, gate_secret=b"other")
+    await node.serve(ask)
+    status = await until(job, zmesh.JobState.BLOCKED)
+    assert "cannot decrypt the response of 127.0.0.1: the data was encrypted in another mesh" in status.obstacle
+
+
 @simulated
 async def test_outside_a_job_the_transport_changes_nothing(mesh):
     async with Server(200).client as client:
         assert (await client.get(URL)).cookies["a"] == "b"
 
 
-@pytest.mark.parametrize("transport", [httpx.BaseTransport(), httpx.AsyncHTTPTransport, None])
+@pytest.mark.parametrize("transport", [httpx.BaseTransport(), httpx.AsyncHTTPTransport, httpx.AsyncClient, None])
 def test_only_an_async_transport_is_accepted(transport):
     with pytest.raises(zmesh.UsageError, match="takes an async transport"):
         zmesh.step_transport(transport)

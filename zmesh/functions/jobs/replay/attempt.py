@@ -21,6 +21,7 @@ from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.server import FunctionServer
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.messaging.rpc.slots import Slots
+from zmesh.security.credentials import Credentials
 
 # When a job stops early, for example with an exception, its running steps have this long to finish.
 STEP_GRACE_S: Final = 3.0
@@ -62,6 +63,7 @@ class AttemptContext:
         self.journal = JobJournal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
         self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
+        self.credentials = Credentials()
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None

@@ -33,6 +33,7 @@ MAX_TEXT_CHARS: Final = 4096
 MAX_VALUE_BYTES: Final = 16 * 1024
 # If a serialized exception exceeds this size, its argument values, attribute values and causes are left out.
 MAX_ERROR_BYTES: Final = 256 * 1024
+MAX_LARGE_ERROR_BYTES: Final = 4 * 1024 * 1024
 # Nested exceptions, such as a ``__cause__`` or the members of an ``ExceptionGroup``, are recorded to this depth.
 MAX_DEPTH: Final = 4
 # If an exception has more arguments than this, its message is recorded in their place.
@@ -75,6 +76,10 @@ class RecordedError(msgspec.Struct, array_like=True):
     # These are the errors of a pydantic ``ValidationError``: type, message, location, input and context.
     problems: list[tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]] = []
     frames: list[SourceLine] = []  # These frames are the traceback.
+
+
+class LargeError(Exception):
+    """An exception of zmesh whose arguments have the limit ``MAX_LARGE_ERROR_BYTES``, because a replay needs them."""
 
 
 class UnrecordedValue(TypeError):
@@ -127,7 +132,7 @@ for _name in _USES:
 def record_error(error: BaseException) -> bytes:
     recorded = _recorded(error, MAX_DEPTH)
     data = msgspec.msgpack.encode(recorded)
-    if len(data) > MAX_ERROR_BYTES:
+    if len(data) > MAX_ERROR_BYTES and not isinstance(error, LargeError):
         args = [RecordedPart() for _ in recorded.args]
         attributes = {name: RecordedPart() for name in recorded.attributes}
         recorded = RecordedError(recorded.classes, recorded.text, args, attributes)
@@ -168,7 +173,8 @@ def _recorded(error: BaseException, depth: int) -> RecordedError:
         args = (error.message,)
         recorded.attributes.pop("exceptions", None)
         recorded.members = [_recorded(member, depth - 1) for member in error.exceptions] if depth else []
-    recorded.args = [_part(each, depth) for each in args]
+    max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
+    recorded.args = [_part(each, depth, max_bytes=max_bytes) for each in args]
     if depth and isinstance(error.__cause__, Exception):
         recorded.cause = _recorded(error.__cause__, depth - 1)
     return recorded
@@ -199,7 +205,7 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
         yield "__notes__", error.__notes__
 
 
-def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
+def _part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
     if type(value) is Placeholder:
         # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
         return _part_of(value)
@@ -207,7 +213,7 @@ def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
         return RecordedPart(error=_recorded(value, depth - 1))
     with suppress(Mismatch):
         snapshot = _snapshots(hint).write(value)
-        if len(snapshot) <= MAX_VALUE_BYTES:
+        if len(snapshot) <= max_bytes:
             return RecordedPart(snapshot)
     with suppress(Exception):  # The value's methods may raise anything.
         texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])

@@ -59,11 +59,11 @@ def _concerns_job(record: logging.LogRecord) -> bool:
     """Whether a log record belongs in the job's log.
 
     Most records from zmesh and asyncio are excluded. They can come from background tasks that merely inherited the
-    job's context.
+    job's context. So are the debug records of httpx's lower layers, which have the raw headers with their cookies.
     """
     if record.name == "zmesh.jobs":
         return record.levelno >= logging.WARNING
-    return record.name.partition(".")[0] not in ("zmesh", "asyncio")
+    return record.name.partition(".")[0] not in ("zmesh", "asyncio", "httpcore", "httpcore2", "hpack")
 
 
 class AttemptLog:
@@ -102,7 +102,8 @@ class AttemptLog:
         message = record.getMessage()
         if record.exc_info and record.exc_info[1] is not None:
             message += "\n" + format_traceback(record.exc_info[1])
-        message = with_headings(truncate(message, MAX_MESSAGE_BYTES), attempt.context.store.function)
+        message = truncate(attempt.credentials.mask(message), MAX_MESSAGE_BYTES)
+        message = with_headings(message, attempt.context.store.function)
         level = truncate(record.levelname, MAX_NAME_BYTES)
         name = truncate(record.name, MAX_NAME_BYTES)
         self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, truncate(message, MAX_MESSAGE_BYTES)))

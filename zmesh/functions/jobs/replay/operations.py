@@ -216,7 +216,7 @@ class StepOperation(Work):
         # The step's own scope, ``inner``, holds the job's concurrency slot while the step runs.
         attempt.slot.release()
         try:
-            with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
+            with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"), attempt.credentials:
                 returned = await self._invocation.perform(self._step, self._step.call)
         except (Exception, asyncio.CancelledError) as error:
             if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):

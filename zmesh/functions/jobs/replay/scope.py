@@ -542,7 +542,7 @@ class Scope:
             return EntryOutcome.RESULT, data, value
         self.attempt.output.supersede_step(operation.scope_id)
         self._uncount(operation)
-        return outcome, record_error(failure), failure
+        return outcome, self.attempt.credentials.mask(record_error(failure)), failure
 
     def _count(self, operation: Work) -> None:
         """Count the operation toward ``MAX_STEPS`` before it runs. Raises ``MessageTooLarge`` at the limit."""

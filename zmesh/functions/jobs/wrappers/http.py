@@ -7,6 +7,7 @@ change. So a replay gives the library those bytes again, and zmesh needs to know
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import sys
 import zlib
@@ -15,50 +16,62 @@ from contextlib import aclosing, suppress
 from functools import cache
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
+from msgspec import msgpack
+
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.public import exported_from
-from zmesh.errors import UsageError
-from zmesh.functions.context import Invocation
-from zmesh.functions.jobs.replay.errors import MAX_VALUE_BYTES
+from zmesh.errors import Refused, UsageError
+from zmesh.functions.jobs.execution import JobScope
+from zmesh.functions.jobs.replay.errors import LargeError, UnrecordedValue
 from zmesh.functions.jobs.wrappers.functions import calling_job
 from zmesh.functions.jobs.wrappers.requests import RequestStep
+from zmesh.security.crypto.sealing import Sealer
 
 # Responses of these types reach the client while they arrive. Any other is recorded first.
-STREAMED_TYPES: Final = ("text/event-stream", "application/x-ndjson")
-# The body of a failed response is an argument of a recorded exception, and must fit even if it cannot be compressed.
-MAX_FAILED_BODY_BYTES: Final = MAX_VALUE_BYTES - 1024
+STREAMED_TYPE: Final = re.compile(r"[^;]*(event-?stream|ndjson|jsonl|json-seq|stream\+json)", re.IGNORECASE)
 # After this event, OpenAI's client waits only briefly and then cancels its read, which would abandon the step. So the
 # event is withheld until the step is recorded. The server gets a moment to end the body, to keep the connection.
 LAST_EVENT: Final = re.compile(rb"\ndata: ?\[DONE]")
 END_OF_BODY_S: Final = 0.1
+# The first form is a server-sent event, and the second is a header of a message in Amazon's binary event stream.
+ERROR_EVENT: Final = re.compile(rb"\nevent: ?error\r?\n|:message-type\x07\x00(\x09exception|\x05error)")
+# This recorded header has the encrypted parts of a response. The client never sees it.
+ENCRYPTED_HEADER: Final = b"zmesh-encrypted"
 T = TypeVar("T")
+Headers = list[tuple[bytes, bytes]]
 
 
 @exported_from("zmesh")
 def step_transport(transport: T, /) -> T:
     """Make each request of an async httpx client a step of the calling job, for example each call of a model.
 
-        http_client = httpx2.AsyncClient(transport=zmesh.step_transport(httpx2.AsyncHTTPTransport()))
-        client = openai.AsyncOpenAI(http_client=http_client)
+        client = openai.AsyncOpenAI(http_client=zmesh.step_transport(httpx2.AsyncClient()))
 
-    A replay gets the recorded response, and sends nothing. The step's id is the request's method and host, and the
-    request is not stored. Server-sent events are passed on as they arrive. Outside a job, nothing is recorded.
+    A replay gets the recorded response, and sends nothing. The request is not stored, and a response's cookies and
+    tokens are stored encrypted. Event streams are passed on as they arrive. Outside a job, nothing is recorded.
 
     Args:
-        transport: The async transport of ``httpx`` or ``httpx2`` that sends the requests.
+        transport: An ``AsyncClient`` of ``httpx`` or ``httpx2``, or one async transport. Prefer the client, because
+            httpx ignores ``HTTPS_PROXY`` if it is given a ``transport``, and bypasses that transport for a ``proxy``.
 
     Returns:
-        A transport for an ``AsyncClient`` of the same package.
+        The same client with all of its transports wrapped, or a transport for an ``AsyncClient``.
 
     Raises:
-        UsageError: The argument is not an async transport.
+        UsageError: The argument is neither an async client nor an async transport.
     """
+    client: Any = transport
+    if hasattr(client, "_mounts") and hasattr(client, "aclose"):
+        # httpx has no public way to reach the transports that it creates for proxies.
+        client._transport = step_transport(client._transport)
+        client._mounts = {pattern: each and step_transport(each) for pattern, each in client._mounts.items()}
+        return transport
     if isinstance(transport, type) or not hasattr(transport, "handle_async_request"):
         raise UsageError(
-            f"step_transport() takes an async transport, such as httpx.AsyncHTTPTransport(), not {transport!r:.100}. "
-            "With a sync client, make the function that calls it a step"
+            f"step_transport() takes an async transport or client, such as httpx.AsyncClient(), not {transport!r:.100}."
+            " With a sync client, make the function that calls it a step"
         )
-    return cast("T", _StepTransport(transport))
+    return transport if isinstance(transport, _StepTransport) else cast("T", _StepTransport(transport))
 
 
 class _StepTransport:
@@ -82,32 +95,65 @@ class _StepTransport:
         if caller is None:
             return await self._transport.handle_async_request(request)
         await request.aread()
-        # Compression would hide the last event.
-        request.headers["Accept-Encoding"] = "identity"
+        caller.scope.attempt.credentials.note_request(request)
         httpx = sys.modules[type(request).__module__.partition(".")[0]]
-        body = _stream_class(httpx.AsyncByteStream)(caller.execution, step_id, self._transport, request)
+        body = _stream_class(httpx.AsyncByteStream)(caller, step_id, self._transport, request, httpx)
         status, headers = await body.next_part()
         return httpx.Response(status, headers=headers, stream=body)
 
 
 class RecordedResponse(NamedTuple):
+    """A response as the server has sent it, including its ``Content-Encoding``."""
+
     status: int
-    headers: list[tuple[bytes, bytes]]
-    compressed_body: bytes
+    headers: Headers
+    # This is None if the whole response is encrypted. A worker before 0.7 then declines the job, and does not guess.
+    compressed_body: bytes | None
 
     def __repr__(self) -> str:
         """The job's timeline shows this."""
-        return f"HTTP {self.status}: {zlib.decompress(self.compressed_body).decode(errors='replace')}"
+        if self.compressed_body is None:
+            return f"HTTP {self.status} (not shown, because it may contain a credential)"
+        httpx = sys.modules.get("httpx2") or sys.modules["httpx"]
+        response = httpx.Response(self.status, headers=self.headers, content=zlib.decompress(self.compressed_body))
+        return f"HTTP {self.status}: {response.text}"
+
+    def encrypted(self, sealer: Sealer, *, only_cookies: bool) -> RecordedResponse:
+        hidden = [each for each in self.headers if not only_cookies or each[0].lower() == b"set-cookie"]
+        if only_cookies and not hidden:
+            return self
+        data = sealer.encrypt_for_members(msgpack.encode((hidden, None if only_cookies else self.compressed_body)))
+        headers = [*(each for each in self.headers if each not in hidden), (ENCRYPTED_HEADER, data)]
+        return RecordedResponse(self.status, headers, self.compressed_body if only_cookies else None)
+
+    def decrypted(self, sealer: Sealer) -> tuple[Headers, bytes]:
+        """Return the headers and the body. Raises ``Refused``."""
+        headers = [each for each in self.headers if each[0] != ENCRYPTED_HEADER]
+        data = dict(self.headers).get(ENCRYPTED_HEADER)
+        hidden, body = ([], None) if data is None else msgpack.decode(sealer.decrypt_as_member(data))
+        return headers + hidden, zlib.decompress(body or self.compressed_body or b"")
 
 
-class FailedResponse(Exception):
-    """An error status or a broken stream. It is recorded as an exception, so that a retry of the job asks again.
+class FailedResponse(LargeError):
+    """An error status, an error event or a broken stream. As an exception, it makes a retry of the job ask again.
 
     Its arguments are the fields of a ``RecordedResponse``. The name of this class is stored.
     """
 
     def __str__(self) -> str:
         return f"the request failed, with the HTTP status {self.args[0]}"
+
+
+def _reports_error(stream: bytearray) -> bool:
+    """Whether a stream reports that it has failed, although its status was sent as a success."""
+    lines = stream.rstrip().split(b"\n")
+    # In JSON lines, an error that further lines follow concerns only one item.
+    for event in (*(line[5:] for line in lines if line.startswith(b"data:")), lines[-1]):
+        with suppress(ValueError, AttributeError, RecursionError):
+            fields = json.loads(event) if b'"error"' in event else {}
+            if fields.get("error") or fields.get("type") in ("error", "response.failed"):
+                return True
+    return ERROR_EVENT.search(b"\n" + stream) is not None
 
 
 class _ResponseStream:
@@ -117,48 +163,69 @@ class _ResponseStream:
     until the step is recorded, so the job never acts on a complete reply that a crash could still lose.
     """
 
-    def __init__(self, job: Invocation, step_id: str, transport: Any, request: Any) -> None:
+    def __init__(self, caller: JobScope, step_id: str, transport: Any, request: Any, httpx: Any) -> None:
+        self._attempt = caller.scope.attempt
+        self._sealer = cast("Sealer", self._attempt.runtime.sealer)
         self._transport = transport
         self._request = request
+        self._httpx = httpx
         # The first part is the status with the headers. Chunks follow, and then None.
         self._parts: asyncio.Queue[Any] = asyncio.Queue()
         self._is_live = False
+        # The client and the history get the body as it was sent. A decoded copy is searched for events and credentials.
+        self._body = bytearray()
+        self._decoded = bytearray()
         self._passed_bytes = 0
         self._reading: asyncio.Timeout | None = None
         self._error: BaseException | None = None
         step = RequestStep(self._send, request, step_id)
-        self._task = asyncio.create_task(job.step(step))
+        self._task = asyncio.create_task(caller.execution.step(step))
         self._task.add_done_callback(self._on_outcome)
 
     async def _send(self, _digest: bytes) -> RecordedResponse:
         """The argument tells concurrent requests apart on replay."""
-        body = bytearray()
         async with aclosing(await self._transport.handle_async_request(self._request)) as response:
-            head = response.status_code, [each for each in response.headers.raw if each[0].lower() != b"set-cookie"]
-            self._is_live = response.is_success and response.headers.get("content-type", "").startswith(STREAMED_TYPES)
+            self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
             if self._is_live:
-                self._parts.put_nowait(head)
+                self._parts.put_nowait((response.status_code, response.headers.raw))
+            decoder = self._httpx.Response(200, headers=response.headers, content=self._receive(response))
             try:
                 async with asyncio.timeout(None) as self._reading:
-                    async for chunk in response.stream:
-                        body += chunk
-                        if self._is_live:
-                            self._pass_on(body)
+                    async for data in decoder.aiter_bytes():
+                        self._decoded += data
             except Exception as error:
                 if self._reading is None or self._reading.when() is None:
-                    raise FailedResponse(*head, zlib.compress(body[:MAX_FAILED_BODY_BYTES])) from error
+                    raise self._failure(response) from error
             finally:
                 self._reading = None
-        if response.is_error:
-            raise FailedResponse(*head, zlib.compress(body[:MAX_FAILED_BODY_BYTES]))
-        return RecordedResponse(*head, zlib.compress(body))
+        if response.is_error or (self._is_live and _reports_error(self._decoded)):
+            raise self._failure(response)
+        return self._record(response)
 
-    def _pass_on(self, body: bytearray) -> None:
-        if LAST_EVENT.search(body, self._passed_bytes - len(LAST_EVENT.pattern)):
-            self._stop_reading(END_OF_BODY_S)
-        else:
-            self._parts.put_nowait(bytes(body[self._passed_bytes :]))
-            self._passed_bytes = len(body)
+    async def _receive(self, response: Any) -> AsyncIterator[bytes]:
+        """Yield the chunks for decoding. Those of a live stream then go to the client, except for the last event."""
+        searched_bytes = 0
+        async for chunk in response.stream:
+            self._body += chunk
+            yield chunk
+            if not self._is_live:
+                continue
+            if LAST_EVENT.search(self._decoded, searched_bytes - len(LAST_EVENT.pattern)):
+                self._stop_reading(END_OF_BODY_S)
+            else:
+                self._parts.put_nowait(chunk)
+                self._passed_bytes = len(self._body)
+                searched_bytes = len(self._decoded)
+
+    def _record(self, response: Any) -> RecordedResponse:
+        is_secret = self._attempt.credentials.may_be_in_response(self._request, response.headers.raw, self._decoded)
+        recorded = RecordedResponse(response.status_code, response.headers.raw, zlib.compress(self._body))
+        return recorded.encrypted(self._sealer, only_cookies=not is_secret)
+
+    def _failure(self, response: Any) -> FailedResponse:
+        status, headers, body = self._record(response)
+        # A worker before 0.7 does not check the types of an exception's arguments, so it needs a valid body.
+        return FailedResponse(status, headers, body or zlib.compress(b""))
 
     def _stop_reading(self, after_s: float) -> None:
         if self._reading is not None and self._reading.when() is None:
@@ -170,10 +237,17 @@ class _ResponseStream:
         if isinstance(self._error, FailedResponse):
             recorded = RecordedResponse(*self._error.args)
             self._error = self._error.__cause__
-        if recorded is not None:
-            if not self._is_live:
-                self._parts.put_nowait((recorded.status, recorded.headers))
-            self._parts.put_nowait(zlib.decompress(recorded.compressed_body)[self._passed_bytes :])
+        try:
+            if recorded is not None:
+                headers, body = recorded.decrypted(self._sealer)
+                if not self._is_live:
+                    self._parts.put_nowait((recorded.status, headers))
+                self._parts.put_nowait(body[self._passed_bytes :])
+        except UnrecordedValue as error:
+            self._error = error
+        except Refused as error:
+            self._attempt.lifecycle.block(f"cannot decrypt the response of {self._request.url.host}: {error}")
+            self._error = asyncio.CancelledError()
         self._parts.put_nowait(None)
 
     async def next_part(self) -> Any:
