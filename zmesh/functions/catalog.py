@@ -103,6 +103,7 @@ class Catalog:
         self._known: dict[Version, FunctionInfo] = {}
         self._known_after_pruning = 0
         self._recent: dict[str, FunctionInfo] = {}
+        self._recent_parameters: dict[str, list[str]] = {}
         self._recent_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
@@ -220,19 +221,30 @@ class Catalog:
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
-        info = self.recent(name)
-        return None if info is None else list(info.arguments.get("properties", ()))
+        return None if self.recent(name) is None else list(self._recent_parameters[name])
+
+    def _longest_parameters(self, info: FunctionInfo, workers: list[FunctionInstance]) -> list[str]:
+        """The parameters of ``info``, and those that another version has appended, as during a deploy."""
+        names = list(info.arguments.get("properties", ()))
+        for version in dict.fromkeys(worker.version for worker in workers if worker.version in self._known):
+            others = list(self._known[version].arguments.get("properties", ()))
+            if others[: len(names)] == names:
+                names = others
+        return names
 
     def recent(self, name: str) -> FunctionInfo | None:
         """A function's description as it was up to ``PARAMETERS_S`` ago; None until ``describe`` has fetched it."""
         now = self._runtime.clock()
         if now >= self._recent_until:
             self._recent = {}
+            self._recent_parameters = {}
             self._recent_until = now + PARAMETERS_S
         if name not in self._recent:
-            info = self._described(self.workers(name))
+            workers = self.workers(name)
+            info = self._described(workers)
             if info is not None:
                 self._recent[name] = info
+                self._recent_parameters[name] = self._longest_parameters(info, workers)
         return self._recent.get(name)
 
     async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
@@ -284,19 +296,26 @@ class Catalog:
         ]
 
     async def _ask_about_job(self, name: str, payload: bytes) -> bytes | None:
-        """The answer of one worker; None if there is none in time. Raises ``InvalidArguments``."""
-        worker = next(
-            (each for each in self._durable_workers(name) if not each.is_silent and self._may_ask(each)), None
-        )
-        if worker is None:
-            return None
+        """The answer of a worker; None if there is none in time. Raises ``InvalidArguments`` if all versions do.
+
+        A worker leaves a job that it cannot decode to the others, so during a deploy one version is enough.
+        """
+        workers: dict[Version, FunctionInstance] = {}
+        for worker in self._durable_workers(name):
+            if worker.version not in workers and not worker.is_silent and self._may_ask(worker):
+                workers[worker.version] = worker
         timeout_s = self._runtime.with_min_wait(CHECK_S)
-        try:
-            return (await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)).payload
-        except InvalidArguments:
-            raise
-        except NetworkError:
-            return None
+        refusal = None
+        for worker in workers.values():
+            try:
+                return (await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)).payload
+            except InvalidArguments as error:
+                refusal = refusal or error
+            except NetworkError:
+                return None
+        if refusal is not None:
+            raise refusal
+        return None
 
     def _may_ask(self, worker: FunctionInstance) -> bool:
         """Check the policy without recording anything: a list must not fill the audit log with refusals."""

@@ -134,6 +134,19 @@ async def test_a_job_that_a_worker_cannot_decode_waits_for_one_that_can(mesh):
     assert old.problems() == []
 
 
+@pytest.mark.parametrize("versions", [(old_resize, new_resize), (new_resize, old_resize)])
+@simulated
+async def test_a_spawn_by_name_is_refused_only_if_every_version_refuses_it(mesh, versions):
+    node = await serving(mesh, versions[0])
+    await (await mesh.node("second", voter=False)).serve(versions[1])
+    await asyncio.sleep(2.0)
+    resize = node.remote("resize")
+    jobs = [await resize.spawn("cat", 300), await resize.spawn(name="cat", dpi=300)]
+    assert [await job.result() for job in jobs] == [300, 300]
+    with pytest.raises(zmesh.InvalidArguments, match="argument `size`"):
+        await resize.spawn(name="cat", size=300)
+
+
 @zmesh.function(durable=True)
 async def release(context: zmesh.Context) -> str:
     await context.sleep(5.0)
