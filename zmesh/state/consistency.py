@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from itertools import count
 from typing import Annotated, Final, Protocol
 
@@ -47,20 +47,21 @@ class Eventual:
         self._store = store
         self._versioned = versioned
 
-    async def _copy(self, key: str) -> tuple[ShardUse, Shard]:
+    async def _copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use = self._store.use_of(key)
-        return use, await self._store.readable(use)
+        wait_s = None if isinstance(timeout_s, DefaultTimeout) else max(timeout_s, MIN_COPY_WAIT_S)
+        return use, await self._store.readable(use, timeout_s=wait_s)
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
-        _, shard = await self._copy(state.state_id)
+        _, shard = await self._copy(state.state_id, timeout_s)
         return self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen)
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        _, shard = await self._copy(key)
+        _, shard = await self._copy(key, timeout_s)
         return self._versioned.get(shard, key)
 
     async def delete(self, key: str, timeout_s: float) -> None:
-        use, shard = await self._copy(key)
+        use, shard = await self._copy(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
 
@@ -113,7 +114,7 @@ class Causal(Eventual):
             self._announce(unseen)
 
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
-        use, shard = await self._copy(key)
+        use, shard = await self._copy(key, timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
                 while not self._past.is_covered(use.number, shard.context):
@@ -209,6 +210,8 @@ def decode_causes(data: bytes) -> Vectors:
 # -- QUORUM ------------------------------------------------------------------------------------------------------------
 
 TICKET_BITS: Final = 20  # an incarnation is a time in ms, and no process needs a million tickets for each
+# However short its timeout is, the first use of a shard waits this long for other copies, which may have its value.
+MIN_COPY_WAIT_S: Final = 2.0
 POLL_S: Final = 0.1  # between two checks whether enough replicas are up
 GONE_S: Final = 0.5  # how long too few replicas must have been up before the operation fails
 ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all replicas
@@ -229,16 +232,17 @@ class Quorum(Eventual):
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
         key = state.state_id
-        use, shard = await self._copy(key)
-        await self._read_from_majority(use, key, timeout_s)
-        before = dict(shard.items(key))
-        written = self._versioned.put(shard, key, state, ttl_s=ttl_s, seen=seen)
-        removed = [dot for dot in before if dot not in shard.items(key)]
-        await self.write_to_majority(use, key, timeout_s, removed)
+        use, shard = await self._copy(key, timeout_s)
+        async with self._within_user_timeout(use, timeout_s):
+            await self._read_from_majority(use, key, timeout_s)
+            before = dict(shard.items(key))
+            written = self._versioned.put(shard, key, state, ttl_s=ttl_s, seen=seen)
+            removed = [dot for dot in before if dot not in shard.items(key)]
+            await self.write_to_majority(use, key, timeout_s, removed)
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        use, shard = await self._copy(key)
+        use, shard = await self._copy(key, timeout_s)
         async with self._within(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
             try:
@@ -252,12 +256,13 @@ class Quorum(Eventual):
                     await self.write_to_majority(use, key, timeout_s, removed)
 
     async def delete(self, key: str, timeout_s: float) -> None:
-        use, shard = await self._copy(key)
-        await self._read_from_majority(use, key, timeout_s)
-        removed = list(shard.items(key))
-        shard.delete(key)
-        self._store.wrote(use, key)
-        await self.write_to_majority(use, key, timeout_s, removed)
+        use, shard = await self._copy(key, timeout_s)
+        async with self._within_user_timeout(use, timeout_s):
+            await self._read_from_majority(use, key, timeout_s)
+            removed = list(shard.items(key))
+            shard.delete(key)
+            self._store.wrote(use, key)
+            await self.write_to_majority(use, key, timeout_s, removed)
 
     async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
         """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``."""
@@ -307,6 +312,10 @@ class Quorum(Eventual):
                 finally:
                     store.replicator.forget(ticket)
                 attempt_s = ASK_AGAIN.longer(attempt_s)
+
+    def _within_user_timeout(self, use: ShardUse, timeout_s: float) -> AbstractAsyncContextManager[None]:
+        """A timeout that the user has chosen covers all round trips of a call. The default applies to each one."""
+        return nullcontext() if isinstance(timeout_s, DefaultTimeout) else self._within(use, timeout_s)
 
     @asynccontextmanager
     async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:

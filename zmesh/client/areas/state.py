@@ -120,6 +120,7 @@ class AttachedStrongKeys:
     """A client's ``StrongBackend``."""
 
     def __init__(self, sender: RequestSender) -> None:
+        self.clock = time.monotonic
         self._sender = sender
 
     async def value(self, key: str, timeout_s: float) -> KeyValue | None:

@@ -17,7 +17,7 @@ from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.large_values import ABANDONED_AFTER_S, ChunkWriter, collect_chunks
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
-from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation, Txn, TxnDone
+from zmesh.state.protocol.kv_store import Delete, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
 
 
@@ -29,6 +29,7 @@ class KeyedStates:
     """
 
     def __init__(self, store: StrongStore, table: SlotTable) -> None:
+        self.clock = store.clock
         self.value = store.value
         self.watch_value = store.watch_value
         self.collection_due = asyncio.Event()
@@ -39,9 +40,8 @@ class KeyedStates:
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
         """See ``StrongStore.commit``. The transaction writes one key. Raises ``MessageTooLarge``."""
         (write,) = (each for each in txn.then if isinstance(each, Put | Delete))
-        compares = tuple([await self._by_revision(compare, timeout_s) for compare in txn.compares])
         async with self.writer_for(write) as writer:
-            return await self._store.commit(Txn(compares, txn.then), timeout_s, fence, ttl_s, writer)
+            return await self._store.commit(txn, timeout_s, fence, ttl_s, writer)
 
     @asynccontextmanager
     async def writer_for(self, write: Put | Delete) -> AsyncIterator[ChunkWriter]:
@@ -72,15 +72,6 @@ class KeyedStates:
                     f"runs an earlier version of zmesh: upgrade {host.entry.process.partition(' ')[0]}"
                 )
         return True
-
-    async def _by_revision(self, compare: Compare, timeout_s: float) -> Compare:
-        """The store cannot compare a large value, so the host does, and requires that the key stays unchanged."""
-        if not (isinstance(compare.operand, bytes) and needs_chunks(compare.operand)):
-            return compare
-        item = await self.value(compare.key, timeout_s)
-        if item is None or item.value != compare.operand:
-            return Compare(compare.key, CompareTarget.VERSION, Relation.LESS, 0)  # This is never true.
-        return Compare(compare.key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision)
 
     async def collect_forever(self) -> NoReturn:
         """Collect when ``collection_due`` is set, and then regularly for as long as there are any chunks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -30,6 +30,22 @@ from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 # The first read of a job's result has at least this timeout, even if the caller's timeout is shorter.
 MIN_READ_TIMEOUT_S: Final = 1.0
+
+T = TypeVar("T")
+W = TypeVar("W")
+
+
+class _TimeLimit:
+    """The user's timeout, which all stages of one wait for a result share."""
+
+    def __init__(self, timeout_s: float | None, clock: Callable[[], float]) -> None:
+        self.timeout_s = timeout_s
+        self._clock = clock
+        self._began_at = clock()
+
+    @property
+    def left_s(self) -> float | None:
+        return None if self.timeout_s is None else max(0.0, self._began_at + self.timeout_s - self._clock())
 
 
 class LocalJob:
@@ -81,10 +97,11 @@ class LocalJob:
         return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
 
     async def _json(self, timeout_s: float | None) -> bytes:
-        record, packed = await self._finished(timeout_s)
         store = await self._store_of(self.function)
+        limit = _TimeLimit(timeout_s, store.strong.clock)
+        record, packed = await self._finished(store, limit)
         reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
-        done = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
+        done = await self._fetch(limit, store.strong.read, reads)
         status = item_at(done, 0)
         json = item_at(done, 1)
         current = None if status is None else read_record(status.value)
@@ -92,23 +109,42 @@ class LocalJob:
         if current is None or current.uid != record.uid:
             raise self._expired()
         if json is None:
-            return untyped_json(await self._load(packed))
-        return json_of(StoredResult(b"", await self._load(json)))
+            return untyped_json(await self._load(store, packed, limit))
+        return json_of(StoredResult(b"", await self._load(store, json, limit)))
 
     async def _packed(self, timeout_s: float | None) -> bytes:
-        _, packed = await self._finished(timeout_s)
-        return await self._load(packed)
-
-    async def _load(self, result: KeyValue) -> bytes:
         store = await self._store_of(self.function)
-        whole = await retry_until_available(store.strong.load, result, STORE_TIMEOUT_S)
+        limit = _TimeLimit(timeout_s, store.strong.clock)
+        _, packed = await self._finished(store, limit)
+        return await self._load(store, packed, limit)
+
+    async def _fetch(self, limit: _TimeLimit, read: Callable[[W, float], Awaitable[T]], what: W) -> T:
+        """Read a part of the result, and retry during an outage until the timeout.
+
+        A read that makes progress is not cut off, so a finished job returns its result even with a very short timeout.
+        """
+
+        async def read_in_time() -> T:
+            try:
+                return await read(what, STORE_TIMEOUT_S)
+            except MinorityPartition as error:
+                if limit.left_s != 0:
+                    raise
+                raise RequestTimeout(
+                    f"job {self.id!r} of {self.function} has finished, but its result could not be read within "
+                    f"{limit.timeout_s:g} s: {error}"
+                ) from None
+
+        return await retry_until_available(read_in_time)
+
+    async def _load(self, store: JobStore, result: KeyValue, limit: _TimeLimit) -> bytes:
+        whole = await self._fetch(limit, store.strong.load, result)
         if whole is None:
             raise self._expired()
         return whole.value
 
-    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, KeyValue]:
-        store = await self._store_of(self.function)
-        began = store.strong.clock()
+    async def _finished(self, store: JobStore, limit: _TimeLimit) -> tuple[JobRecord, KeyValue]:
+        timeout_s = limit.timeout_s
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
             await store.wait_if_just_spawned(self.id)
         seen = None
@@ -120,10 +156,10 @@ class LocalJob:
             record = seen.record
             result = seen.result
         else:
-            record = await self._wait_for_end(store, seen, timeout_s, began)
+            record = await self._wait_for_end(store, seen, limit)
             result = None
             if record.state is JobState.DONE:
-                result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result
+                result = (await self._fetch(limit, store.snapshot, self.id)).result
         if record.state is JobState.CANCELLED:
             raise JobCancelled(f"job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
@@ -137,14 +173,11 @@ class LocalJob:
             f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
         )
 
-    async def _wait_for_end(
-        self, store: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
-    ) -> JobRecord:
-        left_s = None if timeout_s is None else began + timeout_s - store.strong.clock()
+    async def _wait_for_end(self, store: JobStore, seen: JobSnapshot | None, limit: _TimeLimit) -> JobRecord:
         record = None if seen is None else seen.record
         blocked_reason = ""
         try:
-            async with asyncio.timeout(left_s), aclosing(store.changes(self.id, seen)) as changes:
+            async with asyncio.timeout(limit.left_s), aclosing(store.changes(self.id, seen)) as changes:
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
@@ -154,7 +187,7 @@ class LocalJob:
         why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
         if not why and record is not None:
             why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
-        raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {timeout_s:g} s: {why}")
+        raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {limit.timeout_s:g} s: {why}")
 
     def _error_of(self, record: JobRecord, traceback: str) -> Exception:
         failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)

@@ -11,9 +11,10 @@ import msgspec
 
 from zmesh.base.model import check_state_key, check_timeout
 from zmesh.base.public import exported_from
-from zmesh.errors import NetworkError, UsageError
+from zmesh.errors import MinorityPartition, NetworkError, UsageError
 from zmesh.state.api.codec import UNTYPED, B, CodecFactory, T, ValueCodec, converted
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, KeyValue, Put, Relation, Txn, TxnDone
 
 FENCE_FAILED: Final = "the lock that guards this write was lost, and another node may hold it now: nothing was written"
@@ -37,6 +38,8 @@ class Fence(msgspec.Struct, frozen=True):
 
 class StrongBackend(Protocol):
     """The operations on strong keys. ``StrongStore`` is the local backend, and describes them."""
+
+    clock: Callable[[], float]
 
     async def value(self, key: str, timeout_s: float) -> KeyValue | None: ...
 
@@ -123,16 +126,29 @@ class StrongValue(Generic[B]):
         if expected is None:
             is_absent = Compare(self.key, CompareTarget.VERSION, Relation.EQUAL, 0)
             return (await self._change((is_absent,), operation, fence)).succeeded
+        deadline = self._backend.clock() + self._timeout_s
         data = self._encode(expected)
-        while True:
-            is_equal = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
-            if (await self._change((is_equal,), operation, fence)).succeeded:
+        is_equal = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
+        if needs_chunks(data):
+            # The store cannot compare a value in chunks. This condition is never true, so only the fence is checked.
+            is_equal = Compare(self.key, CompareTarget.VERSION, Relation.LESS, 0)
+        if (await self._change((is_equal,), operation, fence)).succeeded:
+            return True
+        if self._codec is UNTYPED and not needs_chunks(data):
+            return False
+        # The store compares bytes. An equal value may have other bytes, such as JSON with spaces.
+        is_late = False
+        while (item := await self.item()) and self._codec.are_equal(self._convert(item.value), expected):
+            if is_late:
+                with marking_user_timeout(self._timeout_s):
+                    raise MinorityPartition(
+                        f"compare_and_set of {self.key!r} did not finish within {self._timeout_s:g} s, because others "
+                        "keep rewriting the key; nothing was changed: try again"
+                    )
+            if (await self._change((_is_unchanged(item),), operation, fence)).succeeded:
                 return True
-            # The store compares bytes. An equal value may have other bytes, such as JSON with spaces.
-            item = None if self._codec is UNTYPED else await self.item()
-            if item is None or not self._codec.are_equal(self._convert(item.value), expected):
-                return False
-            data = item.value
+            is_late = self._backend.clock() >= deadline
+        return False
 
     async def _change(
         self, compares: tuple[Compare, ...], operation: Put | Delete, fence: Fence | None, ttl_s: float | None = None
@@ -282,6 +298,13 @@ async def transact(
                 f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
                 "key outside the transaction. Write it with transaction.put(...)"
             )
+
+
+def _is_unchanged(item: KeyValue) -> Compare:
+    """A small value is compared by its bytes, so that a write of the same bytes is no conflict."""
+    if needs_chunks(item.value):
+        return Compare(item.key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision)
+    return Compare(item.key, CompareTarget.VALUE, Relation.EQUAL, item.value)
 
 
 def _checked_value(value: bytes) -> bytes:

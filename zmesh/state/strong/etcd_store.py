@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from itertools import count
 from typing import Final
 
@@ -326,7 +326,15 @@ class EtcdStore(StrongStore):
         return response
 
     async def _open_session(self, deadline: float) -> EtcdSession:
-        async with self._opening:
+        try:
+            # The call that is opening a session may have a longer timeout.
+            async with asyncio.timeout(deadline - self.clock()) if self._opening.locked() else nullcontext():
+                await self._opening.acquire()
+        except TimeoutError:
+            raise MinorityPartition(
+                f"etcd did not answer in time: check {self._machines}; nothing was changed"
+            ) from None
+        try:
             session = self.session
             if session is None or session.is_over or not self.is_held(session.lease):
                 lease = await self._grant(SESSION_S, deadline - self.clock())
@@ -334,6 +342,8 @@ class EtcdStore(StrongStore):
                 self.session = session
                 self.held_leases.hold(lease, session.end)
             return session
+        finally:
+            self._opening.release()
 
     # -- leases --------------------------------------------------------------------------------------------------------
 

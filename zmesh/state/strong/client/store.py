@@ -171,7 +171,8 @@ class StrongClient(StrongStore):
             return await self._execute_in_session(command, deadline)
 
     async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: Deadline) -> Result:
-        async with self._slots:
+        await self._acquire(self._slots, deadline)
+        try:
             while True:
                 session = await self._open_session(deadline)
                 if session.is_full and self._requests.remaining_s(deadline) > 0:
@@ -192,6 +193,19 @@ class StrongClient(StrongStore):
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
                     )
+        finally:
+            self._slots.release()
+
+    async def _acquire(self, lock: asyncio.Lock | asyncio.Semaphore, deadline: Deadline) -> None:
+        """Wait no longer than this call may, since the calls that hold ``lock`` may have longer timeouts."""
+        if not lock.locked():
+            await lock.acquire()
+            return
+        try:
+            async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
+                await lock.acquire()
+        except TimeoutError:
+            raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _request(self, kind: Submit, data: bytes, deadline: Deadline) -> tuple[Result, int]:
         """Returns the result, and how often the request was sent. A deferred result is fetched when there is room."""
@@ -215,11 +229,7 @@ class StrongClient(StrongStore):
         session = self._session
         if session is not None and not session.is_over:
             return session
-        try:
-            async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
-                await self._opening.acquire()  # its holder may have a longer timeout
-        except TimeoutError:
-            raise self._requests.timeout_error(is_sent=self._exists()) from None
+        await self._acquire(self._opening, deadline)
         try:
             session = self._session
             if session is None or session.is_over:
