@@ -13,9 +13,12 @@ DAY_S = 86_400
 
 @pytest.fixture
 def unpack(tmp_path, monkeypatch):
-    """Unpacks an archive, and sets the date to some days after it was written: certificates and tokens expire."""
+    """Unpacks an archive, and sets the date to some days after it was written: certificates and tokens expire.
 
-    def unpacked(name: str, days: int) -> Path:
+    ``days=None`` keeps the real date, for a test with child processes.
+    """
+
+    def unpacked(name: str, days: int | None) -> Path:
         with tarfile.open(Path(__file__).parent / name) as archive:
             members = archive.getmembers()
             for member in members:  # with the modes, which keys must have, and without the owner
@@ -30,6 +33,8 @@ def unpack(tmp_path, monkeypatch):
         # A node would dial the stored addresses, and any program may be listening on those ports.
         for addresses in tmp_path.rglob("addresses"):
             addresses.unlink()
+        if days is None:
+            return tmp_path
         real = time.time_ns
         ahead_ns = (int(max(member.mtime for member in members)) + days * DAY_S) * 10**9 - real()
         monkeypatch.setattr(time, "time_ns", lambda: real() + ahead_ns)

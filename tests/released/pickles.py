@@ -157,6 +157,17 @@ async def job_values(network: zmesh.AgentNetwork) -> AsyncIterator[object]:
         yield each
 
 
+async def typed_values(network: zmesh.AgentNetwork) -> AsyncIterator[object]:
+    """What releases with typed topics and job output hand out as well."""
+    news = network.topic("news", str)
+    async with news.subscribe() as events:
+        await news.publish("hello", key="desk")
+        yield await events.receive(30.0)
+    yield zmesh.AgentMessage(1, 2, b"7", encoding=zmesh.Encoding.JSON)
+    yield zmesh.JobOutput(position=2, value="hello", step="greeting", supersedes=[1])
+    yield await network.state.strong_usage()
+
+
 async def values() -> list[object]:
     with tempfile.TemporaryDirectory() as home:
         settings = {"mesh": "kept", "node_id": "desk", "listen": "tcp://127.0.0.1:0", "durable_attempts": 1}
@@ -164,6 +175,7 @@ async def values() -> list[object]:
             found = [*made_values(), *[each async for each in given_values(network)]]
             found += [each async for each in later_values(network)] if hasattr(network, "seal") else []
             found += [each async for each in job_values(network)] if hasattr(network, "jobs") else []
+            found += [each async for each in typed_values(network)] if hasattr(network, "topic") else []
             return [*found, await network.drain()]
 
 

@@ -1,4 +1,4 @@
-"""A released node ignores encodings, and gets exactly the bytes that were sent."""
+"""A node before version 0.6 ignores encodings, and gets exactly the bytes that were sent."""
 
 import asyncio
 import sys
@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.released.releases import VERSIONS
+from tests.released.releases import COMMITS_WITH_ACTORS, VERSIONS
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
@@ -35,7 +35,7 @@ asyncio.run(main(*sys.argv[1:]))
 PACKED = zmesh.Encoding.PACKED
 
 
-@pytest.mark.parametrize("commit", VERSIONS)
+@pytest.mark.parametrize("commit", [commit for commit in VERSIONS if commit not in COMMITS_WITH_ACTORS])
 @in_loop
 async def test_a_released_node_gets_the_payloads_of_messages_with_an_encoding(tmp_path, commit):
     source = source_of(commit, tmp_path)

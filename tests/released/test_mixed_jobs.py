@@ -1,4 +1,4 @@
-"""Jobs move between real workers of today and of the formats 3 to 5, and no step runs twice."""
+"""Jobs move between real workers of today and of the releases, and no step runs twice."""
 
 import asyncio
 import json
@@ -10,6 +10,7 @@ import pytest
 
 import zmesh
 from tests.released import job_worker
+from tests.released.releases import COMMITS_WITH_CLIENTS
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop
@@ -133,12 +134,13 @@ async def test_a_released_node_reads_and_cancels_a_blocked_job_and_does_not_run_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", COMMITS_WITH_CLIENTS)
 @in_loop
-async def test_a_job_with_concurrent_steps_moves_between_workers_of_the_formats_5_and_6(tmp_path, monkeypatch):
+async def test_a_job_with_concurrent_steps_moves_between_workers_since_format_5(tmp_path, monkeypatch, commit):
     # A step's module is part of its identity, and the released worker runs that module as a script.
     monkeypatch.setattr(job_worker.Shop, "__module__", "job_worker")
     shop = job_worker.Shop(tmp_path / "effects")
-    async with mixed_mesh("991073b9", tmp_path) as (new, old):
+    async with mixed_mesh(commit, tmp_path) as (new, old):
         await old("serve")
         job = await new.remote(shop.order).spawn_as("one", "one", True)
         await asks(job, "First?", "old")

@@ -1,4 +1,4 @@
-"""Concurrency keys and rate limits hold beside a real worker of version 0.5.0, which uses no dispatcher."""
+"""Concurrency keys and rate limits hold beside a real released worker. That of version 0.5.0 uses no dispatcher."""
 
 import json
 import signal
@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pytest
 
 import zmesh
+from tests.released.releases import COMMITS_WITH_CLIENTS
 from tests.support.real_fixtures import source_of
 from tests.tools.programs import PATIENCE_S, config_of, soon, start_node
 from tests.tools.workers.applications import notes, write_app
@@ -41,8 +42,9 @@ class Attempt(NamedTuple):
 
 
 @pytest.mark.slow
-def test_keys_and_rates_hold_beside_a_released_worker(tmp_path):
-    source = source_of("991073b9", tmp_path)
+@pytest.mark.parametrize("commit", COMMITS_WITH_CLIENTS)
+def test_keys_and_rates_hold_beside_a_released_worker(tmp_path, commit):
+    source = source_of(commit, tmp_path)
     new_home = tmp_path / "new"
     old_home = tmp_path / "old"
     for home in new_home, old_home:

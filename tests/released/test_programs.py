@@ -14,12 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.releases import COMMITS_WITH_CLIENTS, COMMITS_WITH_JOBS, VERSIONS
+from tests.released.releases import COMMITS_WITH_ACTORS, COMMITS_WITH_CLIENTS, COMMITS_WITH_JOBS, VERSIONS
 from tests.support.processes import ROOT
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 
 WORKER = ("-c", "from zmesh.tools.start import zmesh_node; zmesh_node()", "--agent", "program", "--json")
+SUPERVISOR = (*WORKER, "--workers", "1")
 
 pytestmark = pytest.mark.slow
 
@@ -53,14 +54,15 @@ async def python(source, folder, log_name, *arguments):
         print(log_name, (folder / log_name).read_text(), sep="\n")
 
 
-async def run_with_workers(folder, client, first_worker, second_worker):
+async def run_with_workers(folder, node, client, first_worker, second_worker):
     """Run the program beside a worker, and start the second worker when the program has crashed the first."""
-    async with python(first_worker, folder, "first.log", *WORKER) as worker:
+    async with python(first_worker, folder, "first.log", *node) as worker:
+        (folder / "node.pid").write_text(str(worker.pid))
         await until(lambda: "banner" in (folder / "first.log").read_text(), "the worker serves the functions")
         async with python(client, folder, "output.txt", "program.py") as program:
             await until(lambda: {worker.returncode, program.returncode} != {None}, "the worker has crashed")
             assert worker.returncode == -signal.SIGKILL
-            async with python(second_worker, folder, "second.log", *WORKER):
+            async with python(second_worker, folder, "second.log", *node):
                 assert await program.wait() == 0
 
 
@@ -69,7 +71,8 @@ async def check_program(commit, folder, client, first_worker, second_worker):
     shutil.copy(frozen / "program.py", folder)
     async with asyncio.timeout(3 * PATIENCE_S):
         if commit in COMMITS_WITH_JOBS:
-            await run_with_workers(folder, client, first_worker, second_worker)
+            node = SUPERVISOR if commit in COMMITS_WITH_ACTORS else WORKER
+            await run_with_workers(folder, node, client, first_worker, second_worker)
         else:
             async with python(client, folder, "output.txt", "program.py") as program:
                 assert await program.wait() == 0
@@ -104,3 +107,10 @@ async def test_a_worker_can_be_upgraded_in_the_middle_of_a_job(tmp_path, commit,
 @in_loop
 async def test_a_released_client_attaches_to_todays_node(tmp_path, commit):
     await check_program(commit, tmp_path, client=source_of(commit, tmp_path), first_worker=ROOT, second_worker=ROOT)
+
+
+@pytest.mark.parametrize("commit", COMMITS_WITH_ACTORS)
+@in_loop
+async def test_todays_client_attaches_to_a_released_node(tmp_path, commit):
+    release = source_of(commit, tmp_path)
+    await check_program(commit, tmp_path, client=ROOT, first_worker=release, second_worker=release)
