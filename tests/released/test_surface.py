@@ -32,11 +32,13 @@ INTERNAL = {
 FORMER_LOGGERS = {f"zmesh.{name}" for name in ("coordinator", "health", "joining", "renewal", "routing", "whereabouts")}
 # The list of the prompt's commands also has the first word of each heading of its help. These were no commands.
 FORMER_HEADINGS = {"watching", "who"}
+# Some patch releases of Python report these parameters for a type alias, and others report none.
+ALIAS_PARAMETERS = ["*...args", "**...kwargs"]
 
 
 def _missing(what: str, released: Any, now: Any) -> list[str]:
     """Parameters that have gone, have moved or have become necessary."""
-    if what in INTERNAL or released is None:
+    if what in INTERNAL or released in (None, ALIAS_PARAMETERS):
         return []
     if now is None:
         return [f"{what} cannot be called"]
