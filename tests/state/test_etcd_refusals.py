@@ -11,11 +11,12 @@ import pytest
 from aiohttp import web
 
 from tests.support.real_meshes import PATIENCE_S, in_loop, run, until
+from zmesh import StoreUsage
 from zmesh.base.config import parse_etcd_address
 from zmesh.base.http import etcd_client as etcd
 from zmesh.base.http.etcd_client import MemberUnavailable, failure_of
 from zmesh.errors import MinorityPartition, PeerError, PeerLost, Refused
-from zmesh.state.protocol.kv_store import Get
+from zmesh.state.protocol.kv_store import Delete, Get, Txn
 from zmesh.state.strong.etcd_store import EtcdStore
 
 ENDED = '"code":16,"message":"etcdserver: invalid auth token"'
@@ -196,6 +197,64 @@ async def test_a_burst_opens_few_connections_at_once_and_does_not_delay_leases(p
         assert (concurrent, len(waiting)) == (32, 100)
 
     await _served({"/v3/auth/authenticate": at_once, "/v3/lease/keepalive": at_once, path: slowly}, use)
+
+
+QUOTA = "etcd_server_quota_backend_bytes 1e+07\n"
+SIZES = "etcd_mvcc_db_total_size_in_bytes 8.192e+06\netcd_mvcc_db_total_size_in_use_in_bytes 4e+06\n"
+
+
+@pytest.mark.parametrize(
+    ("metrics", "usage", "warning"),
+    [
+        (SIZES + QUOTA, StoreUsage(5_000_000, 9_000_000), ""),
+        (SIZES, StoreUsage(5_000_000, 0), "its quota"),
+        (QUOTA, StoreUsage(), "its size"),
+    ],
+    ids=["all metrics", "no quota", "no size"],
+)
+@in_loop
+async def test_size_comes_from_the_metrics_if_only_root_gets_the_status(metrics, usage, warning, caplog) -> None:
+    async def authenticate(_request):
+        return web.json_response({"token": "x"})
+
+    async def status(_request):
+        return web.json_response({"code": 7, "message": "etcdserver: permission denied"}, status=403)
+
+    async def show_metrics(_request):
+        return web.Response(text=metrics)
+
+    async def use(store):
+        for _ in range(2):
+            assert await store.budget.measure(4 * PATIENCE_S) == usage
+
+    await _served(
+        {"/v3/auth/authenticate": authenticate, "/v3/maintenance/status": status, "/metrics": show_metrics}, use
+    )
+    warnings = [text for text in caplog.messages if "cannot warn before etcd is full" in text]
+    assert [warning in text for text in warnings] == ([True] if warning else [])
+
+
+@in_loop
+async def test_a_write_does_not_wait_for_the_session_of_a_write_with_a_longer_timeout() -> None:
+    has_asked = asyncio.Event()
+    may_answer = asyncio.Event()
+
+    async def authenticate(_request):
+        has_asked.set()
+        await may_answer.wait()
+        return web.json_response({"code": 3, "message": "etcdserver: user name not found"}, status=400)
+
+    async def use(store):
+        write = Txn((), (Delete("key"),))
+        patient = asyncio.create_task(store.transact(write, PATIENCE_S))
+        await has_asked.wait()
+        with pytest.raises(MinorityPartition, match="nothing was changed"):
+            await store.transact(write, 0.01)
+        may_answer.set()
+        with pytest.raises(Refused):
+            await patient
+
+    await _served({"/v3/auth/authenticate": authenticate}, use)
 
 
 async def _served(

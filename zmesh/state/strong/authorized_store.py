@@ -30,6 +30,7 @@ class AuthorizedStore(StrongStore):
         super().__init__(store.clock)
         self.held_leases = store.held_leases
         self.budget = store.budget
+        self.compacts_by_age = store.compacts_by_age
         self.on_absence = store.on_absence
         self._store = store
         self._access_check = StrongAccessCheck(own, access, keys_of=lambda _: ())  # only members check leases

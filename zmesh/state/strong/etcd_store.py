@@ -8,6 +8,7 @@ which ensure that a transaction takes effect once, and the layout of a mesh's ke
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
@@ -73,6 +74,8 @@ from zmesh.state.protocol.kv_store import (
 )
 from zmesh.state.strong.store import ChangesGone, StrongStore
 
+logger = logging.getLogger("zmesh.strong")
+
 SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
 IF_SILENT: Final = "; the change may or may not have been made"
 TRANSACTION: Final = "/v3/kv/txn"
@@ -81,7 +84,9 @@ POLL_S: Final = 0.25  # between two checks whether requests to the etcd fail
 CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
 MEASURE_S: Final = 1.0  # between two measurements of etcd's size while this node writes, and the timeout of each
 QUOTA_S: Final = 60.0  # between two readings of etcd's quota, which only its 150 KB of metrics reveal
-QUOTA_METRIC: Final = re.compile(rb"^etcd_server_quota_backend_bytes (\d+(?:\.\d+)?(?:e\+\d+)?)$", re.MULTILINE)
+QUOTA_METRIC: Final = b"etcd_server_quota_backend_bytes"
+SIZE_METRIC: Final = b"etcd_mvcc_db_total_size_in_bytes"
+SIZE_IN_USE_METRIC: Final = b"etcd_mvcc_db_total_size_in_use_in_bytes"
 USABLE_QUOTA: Final = 0.9  # the rest is for running jobs, cancellations and locks
 # The quota applies to etcd's whole file, in which large values leave gaps: 15% with values of 100 KB. Free pages beyond
 # this ratio come from a compaction, and etcd reuses them.
@@ -173,6 +178,8 @@ class EtcdStore(StrongStore):
     writing transaction also writes a guard key: see ``TransactionGuard``.
     """
 
+    compacts_by_age = True
+
     def __init__(
         self,
         address: EtcdAddress,
@@ -187,7 +194,8 @@ class EtcdStore(StrongStore):
         self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
         self.has_written = False
-        self._quota_bytes = 0.0
+        self._has_warned = False
+        self._quota_bytes = 0
         self._read_quota_at = 0.0
         self._machines = ", ".join(address.endpoints)
         self._least_wait_s = least_wait_s
@@ -200,23 +208,44 @@ class EtcdStore(StrongStore):
     async def measure_usage(self, timeout_s: float) -> None:
         """Keep the last measurement if etcd does not report its size, as behind some proxies."""
         timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
-        data = b"" if self.gateway.is_failing else await self.gateway.ask_once("/v3/maintenance/status", timeout_s)
-        if b"dbSizeInUse" not in data:
+        if self.gateway.is_failing:
             self.budget.update(self.budget.usage)
             return
-        status = decode(data, StatusResponse)
-        if self.clock() >= self._read_quota_at:
-            if found := QUOTA_METRIC.search(await self.gateway.ask_once("/metrics", timeout_s)):
-                self._quota_bytes = float(found[1])
-            self._read_quota_at = self.clock() + QUOTA_S
+        status = await self._read_status(timeout_s)
         limits = self.budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
         limit_bytes = min(filter(None, limits), default=0)
+        if status is None:
+            self._warn_without_budget("its size at /v3/maintenance/status or /metrics: allow either for zmesh's user")
+            self.budget.update(self.budget.usage)
+            return
+        if not limit_bytes:
+            self._warn_without_budget("its quota at /metrics: allow that path, or set store_limit_bytes")
         used_bytes = min(status.db_size, int(MAX_FRAGMENTATION * status.db_size_in_use))
         # Until its alarm is disarmed, etcd is full whatever its size.
         if any("NOSPACE" in error for error in status.errors):
             limit_bytes = limit_bytes or used_bytes
             used_bytes = max(used_bytes, limit_bytes)
         self.budget.update(StoreUsage(used_bytes, limit_bytes))
+
+    async def _read_status(self, timeout_s: float) -> StatusResponse | None:
+        """Read etcd's size, and its quota if that is due. Returns None if etcd does not report its size."""
+        data = await self.gateway.ask_once("/v3/maintenance/status", timeout_s)
+        status = decode(data, StatusResponse) if b"dbSizeInUse" in data else None
+        if status is not None and self.clock() < self._read_quota_at:
+            return status
+        metrics = await self.gateway.ask_once("/metrics", timeout_s)
+        self._quota_bytes = _metric(metrics, QUOTA_METRIC) or self._quota_bytes
+        self._read_quota_at = self.clock() + QUOTA_S
+        # Some releases of etcd, such as 3.5.28 and 3.6.0 to 3.6.11, show their status only to the user root.
+        if status is None and (size := _metric(metrics, SIZE_METRIC)):
+            return StatusResponse(size, _metric(metrics, SIZE_IN_USE_METRIC) or size)
+        return status
+
+    def _warn_without_budget(self, what: str) -> None:
+        """Warn once, unless an earlier measurement has succeeded, or etcd may only be down."""
+        if not (self._has_warned or self.budget.usage.limit_bytes or self.gateway.is_failing):
+            self._has_warned = True
+            logger.warning("zmesh cannot warn before etcd is full, because etcd has not reported %s", what)
 
     # -- absence -------------------------------------------------------------------------------------------------------
 
@@ -404,6 +433,12 @@ class EtcdStore(StrongStore):
         await self.gateway.close(error)
         await self.held_leases.close()
         await self.budget.close()
+
+
+def _metric(metrics: bytes, name: bytes) -> int:
+    """The value of a metric without labels in Prometheus's text format, or 0 if it is missing."""
+    found = re.search(rb"\n%s (\d+(?:\.\d+)?(?:e\+\d+)?)$" % name, b"\n" + metrics, re.MULTILINE)
+    return int(float(found[1])) if found else 0
 
 
 def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:

@@ -64,6 +64,7 @@ __getattr__ = former_names(__name__, "zmesh", "StrongValue Transaction")
 logger = logging.getLogger("zmesh.strong")
 
 REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy is an entry of the audit log
+RESUME_RETRY_S: Final = 0.5  # before a watch whose changes are gone tries again to read what it watches
 ELSEWHERE: Final = (
     "this mesh uses an external store instead of the built-in Raft store: manage it with that store's own tools"
 )
@@ -83,6 +84,7 @@ class StrongStore(ABC):
     """
 
     applies_policy = False  # whether it refuses what the mesh's policy forbids: see ``authorized_store.py``
+    compacts_by_age = False  # whether it discards old changes even if there are few of them
 
     def __init__(self, clock: Callable[[], float], incidents: IncidentLog | None = None) -> None:
         """Without ``incidents``, they go to the log."""
@@ -252,11 +254,8 @@ class StrongStore(ABC):
         return item
 
     async def _stored(self, key: str, timeout_s: float) -> KeyValue | None:
-        done = await self.read((Get(key),), timeout_s)
-        (found,) = done.answers
-        if isinstance(found, int):
-            raise unexpected(done)
-        return found.items[0] if found.items else None
+        item, _ = await self._current(key, timeout_s)
+        return item if item.version else None
 
     async def commit(
         self,
@@ -306,21 +305,63 @@ class StrongStore(ABC):
         return limit_waits(self._changes_of(key, since, timeout_s), timeout)
 
     async def _changes_of(self, key: str, since: int | None, timeout_s: float) -> AsyncGenerator[KeyChange]:
+        last: KeyValue | None = None  # the key as it was just before ``since``, if that is known
         if since is None:
             with marking_user_timeout(timeout_s):
-                done = await self.read((Get(key),), timeout_s)
-            found = done.answers[0]
-            if isinstance(found, int) or not found.items:
-                yield done.revision, None
-            elif item := await self.load(found.items[0], timeout_s):
-                yield done.revision, item.value
-            since = done.revision + 1
-        async with aclosing(self.watch_pausable(Get(key), since)) as batches:
-            async for batch in batches:
-                for stored in batch:
-                    # A large value that has already been replaced is skipped, because its chunks are gone.
-                    if item := await self.load(stored, timeout_s):
-                        yield item.mod_revision, item.value if item.version else None
+                last, revision = await self._current(key, timeout_s)
+            if not last.version:
+                yield revision, None
+            elif item := await self.load(last, timeout_s):
+                yield revision, item.value
+            since = revision + 1
+        async with aclosing(self._watch_key(key, since, last)) as changes:
+            async for stored in changes:
+                # A large value that has already been replaced is skipped, because its chunks are gone.
+                if item := await self.load(stored, timeout_s):
+                    yield item.mod_revision, item.value if item.version else None
+
+    async def _watch_key(self, key: str, since: int, last: KeyValue | None) -> AsyncGenerator[KeyValue]:
+        """Yield each change of a key. If the store no longer keeps them, continue only if the key shows all of them."""
+        while True:
+            try:
+                async with aclosing(self.watch_pausable(Get(key), since)) as batches:
+                    async for batch in batches:
+                        for stored in batch:
+                            last = stored
+                            since = stored.mod_revision + 1
+                            yield stored
+            except ChangesGone:
+                try:
+                    current, revision = await self._current(key, TIMEOUT_S)
+                except MinorityPartition:
+                    await asyncio.sleep(RESUME_RETRY_S)
+                    continue
+                if not self._shows_all_changes(current, last, since):
+                    raise
+                if current.mod_revision >= since:
+                    yield current
+                last = current
+                since = revision + 1
+
+    def _shows_all_changes(self, current: KeyValue, last: KeyValue | None, since: int) -> bool:
+        """Whether a key has had no change from the revision ``since`` on, except perhaps the one to ``current``."""
+        if current.version and current.mod_revision < since:
+            return True
+        if last is None:
+            return False
+        if last.version:
+            return current.create_revision == last.create_revision and current.version == last.version + 1
+        # A key that was created and deleted again leaves no trace. Where changes are discarded by their number, that
+        # may be the very cause. Where they are discarded by their age, every idle watch would otherwise end.
+        return self.compacts_by_age and current.version <= 1
+
+    async def _current(self, key: str, timeout_s: float) -> tuple[KeyValue, int]:
+        """A key as it is stored, with version 0 if it does not exist, and the store's revision."""
+        done = await self.read((Get(key),), timeout_s)
+        (found,) = done.answers
+        if isinstance(found, int):
+            raise unexpected(done)
+        return found.items[0] if found.items else KeyValue(key, b"", 0, 0, 0, 0), done.revision
 
     def lock_backend(self, settings: LockSettings) -> LocalLock:
         return LocalLock(self, settings)
@@ -764,19 +805,35 @@ class Election:
     async def watch(self) -> AsyncIterator[ElectedLeader | None]:
         """Yield the present leader, and then each new one."""
         waiting, revision = await self._client.items(self._prefix, ANSWER_S)
-        queue = {item.key: item for item in waiting}
-        last = holder(queue.values())
+        last = holder(waiting)
         yield None if last is None else ElectedLeader(last.value, last.create_revision)
-        async for changes in self._client.watch_pausable(Range(self._prefix), revision + 1):
-            for change in changes:
-                if change.version:
-                    queue[change.key] = change
-                else:
-                    queue.pop(change.key, None)
-            first = holder(queue.values())
-            if first != last:
-                last = first
-                yield None if first is None else ElectedLeader(first.value, first.create_revision)
+        async with aclosing(self._holders(waiting, revision)) as holders:
+            async for first in holders:
+                if first != last:
+                    last = first
+                    yield None if first is None else ElectedLeader(first.value, first.create_revision)
+
+    async def _holders(self, waiting: list[KeyValue], revision: int) -> AsyncGenerator[KeyValue | None]:
+        """Yield the holder after each change of the queue. If the store no longer keeps those, read the queue again."""
+        while True:
+            queue = {item.key: item for item in waiting}
+            with suppress(ChangesGone):
+                async with aclosing(self._client.watch_pausable(Range(self._prefix), revision + 1)) as batches:
+                    async for changes in batches:
+                        for change in changes:
+                            if change.version:
+                                queue[change.key] = change
+                            else:
+                                queue.pop(change.key, None)
+                        yield holder(queue.values())
+            waiting, revision = await self._read_when_available()
+            yield holder(waiting)
+
+    async def _read_when_available(self) -> tuple[list[KeyValue], int]:
+        while True:
+            with suppress(MinorityPartition):
+                return await self._client.items(self._prefix, ANSWER_S)
+            await asyncio.sleep(RESUME_RETRY_S)
 
 
 def key_of(prefix: str, lease: int) -> str:
