@@ -35,6 +35,7 @@ from zmesh.gateway.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.http import dashboard, jobs, rest
 from zmesh.gateway.http.context import authenticate, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
+from zmesh.gateway.http.sse import TEMPORARY_STATUSES, is_event_source, reconnect_later
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.mcp import endpoint as mcp
 from zmesh.gateway.services.authorization import AuthorizedRequest
@@ -111,14 +112,13 @@ class _RequestFilter:
                 scope.setdefault("state", {})["body"] = body
                 await self._app(scope, receive, _with_headers(scope, send) if scope["type"] == "http" else send)
         except (Refused, Overloaded) as error:
-            await _error_response(error)(scope, receive, send)
+            await _error_response(scope, error)(scope, receive, send)
         except asyncio.CancelledError:
             if scope["type"] != "http" or not self._gateway.closing.done():
                 raise
             if "has_begun" not in scope["state"]:  # otherwise the response is cut off
-                await _error_response(NotJoined("this node is shutting down: use another node's gateway"))(
-                    scope, receive, send
-                )
+                closing = NotJoined("this node is shutting down: use another node's gateway")
+                await _error_response(scope, closing)(scope, receive, send)
 
     def _check_origin(self, connection: HTTPConnection) -> None:
         """Check the header ``Origin``, in which browsers name the page whose script calls. Other clients omit it.
@@ -172,8 +172,10 @@ class _Authenticator:
             await self._app(scope, receive, send)
 
 
-def _error_response(error: NetworkError) -> Response:
+def _error_response(scope: Scope, error: NetworkError) -> Response:
     status = status_of(error)
+    if status in TEMPORARY_STATUSES and is_event_source(scope):
+        return reconnect_later(error)
     headers = {}
     if isinstance(error, Unauthenticated):
         headers["WWW-Authenticate"] = "Bearer"
@@ -185,7 +187,7 @@ def _error_response(error: NetworkError) -> Response:
 async def _handle_error(request: Request, error: Exception) -> Response:
     if (caller := request.scope["state"].get("caller")) is not None:
         caller.record_refusal(error)
-    return _error_response(error if isinstance(error, NetworkError) else NetworkError(str(error)))
+    return _error_response(request.scope, error if isinstance(error, NetworkError) else NetworkError(str(error)))
 
 
 async def _handle_http_error(request: Request, error: Exception) -> Response:

@@ -326,3 +326,21 @@ async def test_the_results_of_steps_are_withheld_from_restricted_tokens(desk, ma
     await asyncio.sleep(MOMENT_S)
     _, steps = await client(desk, "anna", *may)("GET", "jobs/report/one/steps")
     assert [step["result"] for step in steps] == [result]
+
+
+@pytest.mark.parametrize("path", ["jobs/report/one/output", "jobs/report/one/events", "watch?strong=true&prefix=key"])
+@at_desk
+async def test_event_source_is_not_told_to_give_up_during_an_outage(desk, path):
+    async def fail(*_):
+        raise zmesh.MinorityPartition("start the voters")
+
+    await open_office(desk)
+    token = desk.token()
+    event_source = {"Accept": "text/event-stream"}
+    assert (await desk.call("GET", "/v1/jobs/report/one/output", token, **event_source))[0] == 404
+    desk.network.state._backend.strong.read = fail
+    error = b'{"error":"MinorityPartition","text":"start the voters"}'
+    for headers in event_source, {"Last-Event-ID": "1"}:
+        assert await desk.call("GET", f"/v1/{path}", token, **headers) == (200, b"event: error\ndata: %b\n\n" % error)
+    assert await desk.call("GET", f"/v1/{path}", token) == (503, error)
+    assert (await desk.call("POST", "/v1/jobs/report/one/cancel", token, **event_source))[0] == 503

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 import msgspec
+from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
@@ -27,6 +28,7 @@ KEEPALIVE_S: Final = 10.0  # then a comment is sent, which keeps proxies connect
 FIRST_EVENT_S: Final = 1.0  # errors within this time still get their own HTTP status
 EVENTS = "text/event-stream"
 LINES = "application/jsonl"
+TEMPORARY_STATUSES: Final = (502, 503, 504)  # of an outage or an overload, after which the same request can succeed
 
 
 async def while_connected(request: Request, work: Awaitable[T]) -> T:
@@ -94,6 +96,23 @@ async def event_stream(
         await source.end()
         raise
     return EventResponse((encode or _encode_events)(_authorized_events(request, source)), source.end)
+
+
+def is_event_source(scope: Scope) -> bool:
+    """Whether a request looks like that of a browser's ``EventSource``, or of a server that forwards one."""
+    if scope.get("method") != "GET":
+        return False
+    headers = Headers(scope=scope)
+    return headers.get("accept") == EVENTS or "last-event-id" in headers
+
+
+def reconnect_later(error: NetworkError) -> Response:
+    """Report a temporary error as a stream with only the event ``error``.
+
+    An ``EventSource`` reconnects after the end of a stream, but gives up for good after any status other than 200
+    (HTML standard, section 9.2.3).
+    """
+    return Response(event("error", problem_of(error)), media_type=EVENTS, headers={"Cache-Control": "no-store"})
 
 
 async def json_lines_stream(request: Request, events: Events) -> Response:
