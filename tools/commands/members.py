@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, now_ms
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, now_ms
 from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
@@ -136,6 +136,9 @@ async def agents(context: CommandContext, capability: str | None = None) -> Repo
 
     for report in table_reports("agent", found, row, lambda each: _agent_fields(*each)):
         yield report
+    if capability is not None and not found:
+        warning = f"no agent has the capability {capability!r:.200}{context.did_you_mean(Capability(capability))}"
+        yield Report("", [warning], beside_output=True, is_for_logs=True)
 
 
 def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:

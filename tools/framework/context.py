@@ -100,13 +100,13 @@ class CommandContext:
                         await self._wait_for_agent(to)
                         return
                 waiting = (
-                    f"no agent has {what}{self._did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one to start"
+                    f"no agent has {what}{self.did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one to start"
                 )
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
                 await self._wait_for_agent(to)
                 return
         raise UnknownAgent(
-            f"no agent has {what}{self._did_you_mean(to)} ('zmesh agents' lists them){self.why_missing()}"
+            f"no agent has {what}{self.did_you_mean(to)} ('zmesh agents' lists them){self.why_missing()}"
         )
 
     def why_missing(self) -> str:
@@ -129,7 +129,7 @@ class CommandContext:
         registry = self.network.registry
         return bool(registry.agents(capability=to.name) if isinstance(to, Capability) else registry.agent(to))
 
-    def _did_you_mean(self, to: int | Capability) -> str:
+    def did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""
         known = {name for agent in self.network.registry.agents() for name in agent.capabilities}
         close = difflib.get_close_matches(to.name, known, n=1) if isinstance(to, Capability) else []

@@ -35,7 +35,16 @@ from zmesh.base.model import (
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
 from zmesh.gateway.json_input import for_json
-from zmesh.gateway.mcp.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
+from zmesh.gateway.mcp.function_tools import (
+    MAX_PATTERNS,
+    as_tools,
+    described_tool,
+    matches,
+    progress_to,
+    result_of,
+    structured,
+    summary_of,
+)
 from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
 from zmesh.gateway.raw_json import EMPTY_OBJECT, decoded, is_null, is_object, is_string, members_of, validated
@@ -48,6 +57,7 @@ from zmesh.gateway.services.functions import (
     functions_for,
     is_hidden,
     suggesting_names,
+    suggestions,
 )
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
@@ -335,6 +345,7 @@ class Assistant:
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
         self._renamed: dict[str, str] = {}  # the functions whose tools have other names, as of the last list
+        self._reported: set[str] = set()  # the patterns of functions that have matched nothing
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
@@ -353,9 +364,28 @@ class Assistant:
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
         self._rights.check_valid()
-        found = as_tools(await functions_for(self._rights), functions, self._tools)
+        available = await functions_for(self._rights)
+        self._report_unmatched(functions, [info.name for info in available])
+        found = as_tools(available, functions, self._tools)
         self._renamed = {name: info.name for name, info in found.items() if name != info.name}
         return found
+
+    def _report_unmatched(self, patterns: Sequence[str], names: Sequence[str]) -> None:
+        """Log each pattern once that selects no function. Requests still succeed, since a worker may start later."""
+        for pattern in patterns:
+            # A client over HTTP chooses the patterns of each request, so their number is limited.
+            if pattern in self._reported or len(self._reported) >= MAX_PATTERNS:
+                continue
+            if not any(matches(name, pattern) for name in names):
+                self._reported.add(pattern)
+                # By default, 'zmesh mcp' prints only errors.
+                logging.getLogger("zmesh.mcp").error(
+                    "%s gets no tool for %.200r, because no running worker serves a matching function "
+                    "that it may call%s",
+                    self._name,
+                    pattern,
+                    suggestions(self._rights, pattern, names),
+                )
 
     async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
         """The tool that a call names. Only if that is not found, all tools."""

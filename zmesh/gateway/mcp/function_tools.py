@@ -49,9 +49,13 @@ def as_tools(
     functions: Iterable[FunctionInfo], patterns: Sequence[str], taken: Collection[str]
 ) -> dict[str, FunctionInfo]:
     """The functions that match a pattern, by their names as tools. ``taken`` has the names of the built-in tools."""
-    wanted = [re.sub(r">$", "*", each) for each in patterns]  # as in a policy
-    found = [info for info in functions if info.name in patterns or any(fnmatchcase(info.name, p) for p in wanted)]
+    found = [info for info in functions if any(matches(info.name, pattern) for pattern in patterns)]
     return {_tool_name(info.name, taken): info for info in found}
+
+
+def matches(name: str, pattern: str) -> bool:
+    """Whether a pattern selects a function. As in a policy, it may end with ``>`` in place of ``*``."""
+    return name == pattern or fnmatchcase(name, f"{pattern[:-1]}*" if pattern.endswith(">") else pattern)
 
 
 def _tool_name(name: str, taken: Collection[str]) -> str:

@@ -147,7 +147,7 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
 
 def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
-    advice = _suggestions(rights, name, _served(rights)) + _one_way_hint(rights)
+    advice = suggestions(rights, name, _served(rights)) + _one_way_hint(rights)
     return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
 
 
@@ -196,7 +196,7 @@ def with_suggestions(rights: ClientRights, capability: str, error: NetworkError)
         return error
     why = _one_way_hint(rights) or (ALONE_HINT if rights.network.registry.has_met_nobody else "")
     return UnknownAgent(
-        f"no active agent has the capability {capability!r:.200}{_suggestions(rights, capability, known)}{why}"
+        f"no active agent has the capability {capability!r:.200}{suggestions(rights, capability, known)}{why}"
     )
 
 
@@ -204,7 +204,7 @@ def _served(rights: ClientRights) -> set[str]:
     return {name for name in map(_served_by, rights.network.registry.agents()) if name is not None}
 
 
-def _suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str:
+def suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str:
     """The nearest of the names that the caller may ask, or else the first ones."""
     import difflib  # only errors need it
 
