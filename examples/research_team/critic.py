@@ -1,13 +1,14 @@
 """A LangGraph agent that reviews the researcher's findings."""
 
 from langchain.agents import create_agent
-from team import DISCUSSION, MODEL, Remark, say
+from langchain_openai import ChatOpenAI
+from team import MODEL, http_client, say
 
 import zmesh
 
 
-@zmesh.subscriber(DISCUSSION, queue="critics", durable=True)
-async def review(context: zmesh.Context, remark: Remark) -> None:
-    if remark.speaker == "researcher":
-        state = await create_agent(f"openai:{MODEL}", system_prompt="Find a flaw.").ainvoke({"messages": remark.text})
-        await say(context, Remark(remark.conversation, "critic", state["messages"][-1].text))
+@zmesh.function(durable=True, retries=3)
+async def review(text: str) -> None:
+    agent = create_agent(ChatOpenAI(model=MODEL, http_async_client=http_client), system_prompt="Find a flaw.")
+    state = await agent.ainvoke({"messages": text})
+    await say("critic", state["messages"][-1].text)

@@ -71,8 +71,6 @@ async def main(port: str = "8000") -> None:
             group.create_task(keep_running(name))
         while len(mesh.registry.agents("library.search")) < len(NODES):  # noqa: ASYNC110  # Every node serves it.
             await asyncio.sleep(0.2)
-        # A node buffers events for crashed subscribers only after its first publish, so make each node publish now.
-        await mesh.remote("say").all({"conversation": "lobby", "speaker": "node", "text": "Hello"})
         await uvicorn.Server(uvicorn.Config(app, port=int(port), timeout_graceful_shutdown=1)).serve()
 
 

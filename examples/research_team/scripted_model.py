@@ -1,4 +1,4 @@
-"""An OpenAI-compatible server that follows a script."""
+"""An OpenAI-compatible server that follows a script. Like a real model, it writes text before it calls a tool."""
 
 import json
 import re
@@ -20,23 +20,22 @@ class ScriptedModel(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         reply = self.reply(request)
-        if isinstance(reply, str):
-            message = {"role": "assistant", "content": reply}
-        else:
+        said = {"role": "assistant", "content": reply if isinstance(reply, str) else "Checking."}
+        calls = {}
+        if not isinstance(reply, str):
             call = {"index": 0, "id": f"call_{time.time_ns()}", "type": "function"}
-            call["function"] = {"name": reply[0], "arguments": json.dumps(reply[1])}
-            message = {"role": "assistant", "tool_calls": [call]}
+            calls = {"tool_calls": [call | {"function": {"name": reply[0], "arguments": json.dumps(reply[1])}}]}
         head = {"id": f"chat_{time.time_ns()}", "created": int(time.time()), "model": request["model"]}
-        end = {"index": 0, "finish_reason": "stop" if isinstance(reply, str) else "tool_calls"}
+        end = {"index": 0, "finish_reason": "tool_calls" if calls else "stop"}
         self.send_response_only(200)
         self.send_header("Content-Type", "text/event-stream" if request.get("stream") else "application/json")
         self.end_headers()
         if not request.get("stream"):
-            completion = head | {"object": "chat.completion", "choices": [end | {"message": message}]}
+            completion = head | {"object": "chat.completion", "choices": [end | {"message": said | calls}]}
             self.wfile.write(json.dumps(completion).encode())
             return
-        deltas = [message | {"content": word} for word in re.findall(r"\s*\S+", message.get("content", ""))]
-        for choice in [*({"index": 0, "delta": delta} for delta in deltas or [message]), end | {"delta": {}}]:
+        deltas = [said | {"content": word} for word in re.findall(r"\s*\S+", said["content"])]
+        for choice in [*({"index": 0, "delta": delta} for delta in [*deltas, calls]), end | {"delta": {}}]:
             chunk = head | {"object": "chat.completion.chunk", "choices": [choice]}
             self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
             time.sleep(self.token_interval_s)

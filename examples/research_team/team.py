@@ -3,10 +3,14 @@
 import os
 from dataclasses import dataclass, field
 
+import httpx2
+
 import zmesh
 
 MODEL = os.environ["OPENAI_MODEL"]
 DISCUSSION = "team.discussion"
+JOB_AFTER_SPEAKER = {"person": "research", "researcher": "review"}
+http_client = zmesh.step_transport(httpx2.AsyncClient())  # A resumed job repeats no finished call of a model.
 
 
 @dataclass
@@ -23,18 +27,20 @@ class Conversation:
 
     @zmesh.function
     def add(self, remark: Remark) -> None:
-        # After a crash, an agent may send a second remark. Only its first remark is kept.
-        self.remarks.setdefault(remark.speaker, remark.text)
-
-    @zmesh.function(read_only=True)
-    def said_by(self, speaker: str) -> str | None:
-        return self.remarks.get(speaker)
+        self.remarks[remark.speaker] = remark.text
 
 
-@zmesh.function
-async def say(context: zmesh.Context, remark: Remark) -> None:
+@zmesh.as_step
+async def say(context: zmesh.Context, speaker: str, text: str) -> None:
+    await context.network.topic(DISCUSSION, Remark).publish(Remark(context.job_id, speaker, text), durable=True)
+
+
+@zmesh.subscriber(DISCUSSION, queue="moderators", durable=True)
+async def moderate(context: zmesh.Context, remark: Remark) -> None:
     await context.network.remote(Conversation.add, key=remark.conversation, idempotent=True)(remark)
-    await context.network.topic(DISCUSSION, Remark).publish(remark, durable=True)
+    if function := JOB_AFTER_SPEAKER.get(remark.speaker):
+        # All jobs of a conversation have its id, so a remark that is delivered twice starts only one job.
+        await context.network.remote(function).spawn_as(remark.conversation, text=remark.text)
 
 
 @zmesh.function(name="library.search")

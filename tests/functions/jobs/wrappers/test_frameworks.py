@@ -24,6 +24,12 @@ REFUSED = {
     *("openai stream", "openai stream=True", "openai raw response", "anthropic stream", "anthropic stream=True"),
     *("langchain astream", "agents run"),
 }
+# These substitutions give each recipe a system prompt that differs in every attempt.
+WITH_TIMESTAMP = {
+    "pydantic_ai": ("tools=tools", 'tools=tools, instructions=f"It is {datetime.now()}."'),
+    "langgraph": (r"\), tools\)", '), tools, system_prompt=f"It is {datetime.now()}.")'),
+    "openai_agents": ("model=model", 'model=model, instructions=f"It is {datetime.now()}."'),
+}
 
 
 @contextmanager
@@ -82,6 +88,10 @@ def test_a_run_of_50_turns_with_a_pdf_an_approval_and_a_crash_makes_51_model_cal
     page = (ROOT / "docs/guides/agent-frameworks.md").read_text()
     for name, code in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (tmp_path / name).write_text(code)
+    recipe = tmp_path / f"durable_{framework}.py"
+    code, count = re.subn(*WITH_TIMESTAMP[framework], recipe.read_text())
+    assert count == 1
+    recipe.write_text(f"from datetime import datetime\n{code}")
     pdf = os.urandom(3_000_000)
     cities = []
     has_crashed = threading.Event()
@@ -93,6 +103,7 @@ def test_a_run_of_50_turns_with_a_pdf_an_approval_and_a_crash_makes_51_model_cal
 
     def script(request):
         # This also frees the PDF, since the server keeps every request.
+        assert "It is 20" in request["messages"].pop(0)["content"]
         assert len(json.dumps(request["messages"].pop(0))) > len(pdf)
         turn = len(request["messages"]) // 2 + 1
         if turn == TURNS:
@@ -121,6 +132,7 @@ def test_a_run_of_50_turns_with_a_pdf_an_approval_and_a_crash_makes_51_model_cal
         with worker_until_killed(tmp_path, model, f"durable_{framework}"):
             assert job.result(PATIENCE_S) == "the second answer"
         output = [item.value or list(item.supersedes) for item in job.stream()]
-    assert output == ["a", " first", " try", [1, 2, 3], "the", " second", " answer"]
+    superseded = [TURNS, TURNS + 1, TURNS + 2]
+    assert output == ["Checking."] * (TURNS - 1) + ["a", " first", " try", superseded, "the", " second", " answer"]
     assert len(model.requests) == TURNS + 1
     assert cities == [str(turn) for turn in range(1, TURNS) if turn != 20]
