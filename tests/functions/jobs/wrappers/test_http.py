@@ -211,10 +211,11 @@ async def test_a_timestamp_in_every_request_delays_the_replay_only_once(mesh):
 @simulated
 async def test_neither_a_request_nor_its_compressed_response_is_changed(mesh, package):
     requests = []
+    headers = {"Content-Encoding": "gzip", "zmesh-encrypted": "by the server"}
 
     def answer(request):
         requests.append((request.headers.raw, request.content))
-        return package.Response(200, content=gzip.compress(b"hello", mtime=0), headers={"Content-Encoding": "gzip"})
+        return package.Response(200, content=gzip.compress(b"hello", mtime=0), headers=headers)
 
     async def ask() -> list:
         response = await client_of(answer, package).post(URL, content="hi")
@@ -308,6 +309,28 @@ async def test_a_retry_asks_again_only_if_the_stream_has_reported_an_error(mesh,
     with pytest.raises(zmesh.HandlerFailed, match="LookupError"):
         await (await node.remote(ask).spawn()).result()
     assert len(sent) == requests
+
+
+@pytest.mark.parametrize("status", [200, 500])
+@simulated
+async def test_a_retry_asks_again_even_if_a_cleanup_step_has_followed_the_failure(mesh, status):
+    failure = httpx.Response(status, text="event: error\n\n", headers={"Content-Type": SSE})
+    responses = [failure, httpx.Response(200, text="ok")]
+    client = client_of(lambda _: responses.pop(0))
+
+    @zmesh.function(durable=True, retries=1)
+    async def ask(context: zmesh.Context) -> None:
+        try:
+            async with client.stream("GET", URL) as response:
+                async for line in response.aiter_lines():
+                    if line != "ok" and response.is_success:
+                        raise LookupError
+            response.raise_for_status()
+        finally:
+            await context.step(str, "cleanup")
+
+    node = await serving(mesh, ask)
+    await (await node.remote(ask).spawn()).result()
 
 
 @pytest.mark.parametrize("status", [200, 500])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from inspect import getattr_static
 from typing import Final
 
 from msgspec.structs import replace
@@ -251,7 +252,9 @@ class Recorder:
         Returns whether a retry is safe. A retry is unsafe if it would repeat a step that succeeded, but whose result
         could not be stored.
         """
-        causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
+        # An HTTP client raises an exception of its own for a failed response, so ``step_transport`` marks the request.
+        chain = [each for cause in causes_of(error) for each in (cause, *map(vars(cause).get, ("request", "_request")))]
+        causes = [getattr_static(each, SEEN_AT, {}).get(self.id, NEVER) for each in chain]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
         # Discard the timer and thread events that have not been saved yet. A retry would not replay them.

@@ -23,6 +23,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import Refused, UsageError
 from zmesh.functions.jobs.execution import JobScope
 from zmesh.functions.jobs.replay.errors import LargeError, UnrecordedValue
+from zmesh.functions.jobs.replay.recorder import SEEN_AT
 from zmesh.functions.jobs.wrappers.functions import calling_job
 from zmesh.functions.jobs.wrappers.requests import RequestStep
 from zmesh.security.crypto.sealing import Sealer
@@ -37,6 +38,8 @@ END_OF_BODY_S: Final = 0.1
 ERROR_EVENT: Final = re.compile(rb"\nevent: ?error\r?\n|:message-type\x07\x00(\x09exception|\x05error)")
 # This recorded header has the encrypted parts of a response. The client never sees it.
 ENCRYPTED_HEADER: Final = b"zmesh-encrypted"
+# A server could send that header too, and its value must not be taken for zmesh's own.
+ALWAYS_ENCRYPTED: Final = (b"set-cookie", ENCRYPTED_HEADER)
 T = TypeVar("T")
 Headers = list[tuple[bytes, bytes]]
 
@@ -97,7 +100,7 @@ class _StepTransport:
         await request.aread()
         caller.scope.attempt.credentials.note_request(request)
         httpx = sys.modules[type(request).__module__.partition(".")[0]]
-        body = _stream_class(httpx.AsyncByteStream)(caller, step_id, self._transport, request, httpx)
+        body = _stream_class(httpx.AsyncByteStream)(caller, step_id, self._transport, request)
         status, headers = await body.next_part()
         return httpx.Response(status, headers=headers, stream=body)
 
@@ -119,7 +122,7 @@ class RecordedResponse(NamedTuple):
         return f"HTTP {self.status}: {response.text}"
 
     def encrypted(self, sealer: Sealer, *, only_cookies: bool) -> RecordedResponse:
-        hidden = [each for each in self.headers if not only_cookies or each[0].lower() == b"set-cookie"]
+        hidden = [each for each in self.headers if not only_cookies or each[0].lower() in ALWAYS_ENCRYPTED]
         if only_cookies and not hidden:
             return self
         data = sealer.encrypt_for_members(msgpack.encode((hidden, None if only_cookies else self.compressed_body)))
@@ -144,6 +147,10 @@ class FailedResponse(LargeError):
         return f"the request failed, with the HTTP status {self.args[0]}"
 
 
+class EncryptedFailure(FailedResponse):
+    """A failed response that is encrypted as a whole. A worker before 0.7 lacks this class, and declines the job."""
+
+
 def _reports_error(stream: bytearray) -> bool:
     """Whether a stream reports that it has failed, although its status was sent as a success."""
     lines = stream.rstrip().split(b"\n")
@@ -163,12 +170,11 @@ class _ResponseStream:
     until the step is recorded, so the job never acts on a complete reply that a crash could still lose.
     """
 
-    def __init__(self, caller: JobScope, step_id: str, transport: Any, request: Any, httpx: Any) -> None:
+    def __init__(self, caller: JobScope, step_id: str, transport: Any, request: Any) -> None:
         self._attempt = caller.scope.attempt
         self._sealer = cast("Sealer", self._attempt.runtime.sealer)
         self._transport = transport
         self._request = request
-        self._httpx = httpx
         # The first part is the status with the headers. Chunks follow, and then None.
         self._parts: asyncio.Queue[Any] = asyncio.Queue()
         self._is_live = False
@@ -188,7 +194,7 @@ class _ResponseStream:
             self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
             if self._is_live:
                 self._parts.put_nowait((response.status_code, response.headers.raw))
-            decoder = self._httpx.Response(200, headers=response.headers, content=self._receive(response))
+            decoder = type(response)(200, headers=response.headers, content=self._receive(response))
             try:
                 async with asyncio.timeout(None) as self._reading:
                     async for data in decoder.aiter_bytes():
@@ -223,9 +229,8 @@ class _ResponseStream:
         return recorded.encrypted(self._sealer, only_cookies=not is_secret)
 
     def _failure(self, response: Any) -> FailedResponse:
-        status, headers, body = self._record(response)
-        # A worker before 0.7 does not check the types of an exception's arguments, so it needs a valid body.
-        return FailedResponse(status, headers, body or zlib.compress(b""))
+        recorded = self._record(response)
+        return FailedResponse(*recorded) if recorded.compressed_body else EncryptedFailure(*recorded)
 
     def _stop_reading(self, after_s: float) -> None:
         if self._reading is not None and self._reading.when() is None:
@@ -270,8 +275,13 @@ class _ResponseStream:
             self._task.cancel()
             return
         self._stop_reading(0)
-        with suppress(FailedResponse):
+        # A retry finds the failed step by the error with which the client closes the stream, or by an error's request.
+        reader_error = sys.exception()
+        try:
             await self._task
+        except FailedResponse as failure:
+            for each in filter(None, (reader_error, self._request)):
+                vars(each).setdefault(SEEN_AT, vars(failure).get(SEEN_AT, {}))
 
 
 @cache
