@@ -10,5 +10,6 @@ a fork server that has imported zmesh, but no user code: they start quickly, and
 - ``fork_server``: the program that forks workers, and reports their exits.
 - ``worker``: the program of a worker.
 - ``heartbeat`` and ``monitor``: the worker's and the supervisor's side of hang detection.
+- ``abandoned_threads``: finds the threads of cancelled calls and jobs that keep other work waiting.
 - ``reloader``: watches the source files for ``--reload``, and follows a symbolic link to the current release.
 """

@@ -47,6 +47,13 @@ class Drain(_Message, frozen=True):
     is_on: bool
 
 
+class Retire(_Message, frozen=True):
+    """Send ``Retired`` when no work is running that could still finish. A later order replaces this one."""
+
+    leaves_service: bool  # Take no new work, because another worker serves.
+    has_successor: bool  # Nothing waits for this worker's exit, so its abandoned threads get time too.
+
+
 class Stop(_Message, frozen=True):
     skips_grace_period: bool
     only_if_idle: bool = False
@@ -74,6 +81,10 @@ class Drained(_Message, frozen=True):
     pass
 
 
+class Retired(_Message, frozen=True):
+    pass
+
+
 class ShutdownCode(_Message, frozen=True):
     is_running: bool
 
@@ -83,6 +94,7 @@ class Unhealthy(_Message, frozen=True):
 
     reason: str
     stack: str = ""
+    may_finish_work: bool = False  # The fault does not endanger the running work, which therefore has no time limit.
 
 
 class FatalError(_Message, frozen=True):
@@ -98,9 +110,9 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-Message = (
-    Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | ShutdownCode | Unhealthy | FatalError | Exited
-)
+_Order = Load | Join | Drain | Retire | Stop
+_Report = Forked | Loaded | Ready | Drained | Retired | ShutdownCode | Unhealthy | FatalError | Exited
+Message = _Order | _Report
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 

@@ -15,17 +15,15 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from zmesh import AgentNetwork
 from zmesh.base.process.portability import open_memory_file, resident_bytes
-from zmesh.functions.jobs.diagnostics.labels import run_call
-from zmesh.functions.jobs.diagnostics.stacks import call_stack, format_stack
-from zmesh.functions.thread_pool import abandoned_calls
+from zmesh.functions.jobs.diagnostics.stacks import call_stacks, format_stack, source_lines
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.hang_watchdog import DEBUGGER_FILES, HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
+from zmesh.tools.workers.abandoned_threads import AbandonedThreads
 from zmesh.tools.workers.channel import Unhealthy, encode
 
 _log = logging.getLogger("zmesh.node")
@@ -48,34 +46,25 @@ def open_heartbeat_file() -> int:
     return file
 
 
-def track_executor_calls(loop: Any) -> None:
-    """Add the calls of ``asyncio.to_thread`` and ``run_in_executor`` to ``abandoned_calls`` when they are cancelled."""
-    run_in_executor = loop.run_in_executor
-    internal = ThreadPoolExecutor()  # The node's own work must not queue behind hung calls.
-
-    def run_tracked(executor: object, func: Callable[..., object], *args: object) -> Any:
-        is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
-        if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
-            return run_in_executor(executor or internal, func, *args)
-        call = partial(func, *args)
-        future = run_in_executor(executor, run_call, call)
-        future.add_done_callback(lambda _: abandoned_calls.setdefault(call, loop.time()))
-        return future
-
-    loop.run_in_executor = run_tracked
-
-
 class WorkerWatchdog(HangWatchdog):
     """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
 
     _fallback_limit_s = MAX_BLOCK_S
 
-    def __init__(self, network: AgentNetwork, file: int, settings: NodeSettings, send: Callable[[bytes], None]):
+    def __init__(
+        self,
+        network: AgentNetwork,
+        file: int,
+        settings: NodeSettings,
+        threads: AbandonedThreads,
+        send: Callable[[bytes], None],
+    ) -> None:
         super().__init__(network, is_strict=settings.hang_timeout_s is not None)
         self._file = file
         self._memory_limit = settings.worker_memory_limit
         self._send = send
-        self._has_hung_threads = False
+        self._threads = threads
+        self.culprits: set[object] = set()  # the abandoned calls that have kept other work waiting
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -89,7 +78,7 @@ class WorkerWatchdog(HangWatchdog):
                 yield
             finally:
                 os.pwrite(self._file, TIMESTAMP.pack(0.0), LOOP_OFFSET)
-                if self._has_hung_threads:  # Shutdown code may need the default executor, and asyncio waits for it.
+                if self._threads.running():  # Shutdown code may need the default executor, and asyncio waits for it.
                     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
 
     def _tick(self, now: float) -> float:
@@ -99,19 +88,25 @@ class WorkerWatchdog(HangWatchdog):
             self._send(
                 encode(Unhealthy(f"uses {used // MIB} MiB, more than its limit of {self._memory_limit // MIB} MiB"))
             )
-        if abandoned_calls and self._timeout_s and self._spared_until != inf:
-            self._check_threads(asyncio.get_running_loop().time())
+        if self._timeout_s and self._spared_until != inf:
+            self._check_threads()
         return self._timers.next_idle_check(now)
 
-    def _check_threads(self, now: float) -> None:
+    def _check_threads(self) -> None:
         limit_s = self._timeout_s / 2  # The thread has had its own time limit already.
-        for call in [call for call, since in abandoned_calls.items() if now - since >= limit_s]:
-            del abandoned_calls[call]
-            stack = call_stack(call)
-            if stack is not None and (self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack)):
-                reason = f"has a thread that still runs {limit_s:g} s after its call or job timed out or was cancelled"
-                self._send(encode(Unhealthy(reason, format_stack(stack))))
-                self._has_hung_threads = True
+        blocking = self._threads.blocking(limit_s)
+        if self.culprits or not blocking:
+            self.culprits.update(blocking)
+            return
+        for stack in map(source_lines, call_stacks(lambda call: any(call is each for each in blocking))):
+            if self._is_strict or not any(file.endswith(DEBUGGER_FILES) for file, *_ in stack):
+                reason = (
+                    f"has a thread that keeps other work waiting {limit_s:g} s after its call or job timed out or was "
+                    "cancelled"
+                )
+                self._send(encode(Unhealthy(reason, format_stack(stack), may_finish_work=True)))
+                self.culprits = set(blocking)
+                return
 
     def _enforce(self, blocked_s: float) -> None:
         os.pwrite(self._file, TIMESTAMP.pack(self._spared_until) + TIMESTAMP.pack(time.monotonic()), SPARED_OFFSET)

@@ -88,6 +88,8 @@ class WorkerProcess:
         self.heartbeat_file: int | None = None
         self.stalled_tick: float | None = None  # the last tick of its event loop before a silence of several seconds
         self.unhealthy: channel.Unhealthy | None = None  # the first reason to replace it
+        self.is_retiring = False  # It takes no new work, and finishes its running work without a time limit.
+        self._must_stop = False  # Its retirement is complete, or another fault has ended it.
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
@@ -98,7 +100,7 @@ class WorkerProcess:
 
     @property
     def is_serving(self) -> bool:
-        return self.ready is not None and not (self.is_stopping or self.has_exited)
+        return self.ready is not None and not (self.is_retiring or self.is_stopping or self.has_exited)
 
     @property
     def is_answering(self) -> bool:
@@ -162,6 +164,9 @@ class WorkerProcess:
                 self._runs_shutdown_code = is_running
             case channel.Unhealthy():
                 self.unhealthy = self.unhealthy or message
+                self._must_stop = self._must_stop or not message.may_finish_work
+            case channel.Retired():
+                self._must_stop = True
             case FatalError():
                 self.failure = message
             case Exited(code):
@@ -177,6 +182,20 @@ class WorkerProcess:
     def set_drained(self, *, is_on: bool) -> None:
         self.is_drained = False
         self.send(Drain(is_on))
+
+    def retire(self, *, leaves_service: bool, has_successor: bool) -> None:
+        self.is_retiring = self.is_retiring or leaves_service
+        self.send(channel.Retire(self.is_retiring, has_successor))
+
+    @property
+    def may_finish_work(self) -> bool:
+        """Whether an unhealthy worker should still be given time for its running work."""
+        return not (self._must_stop or self.is_stopping or self.has_exited)
+
+    async def wait_for_work(self, timeout_s: float) -> None:
+        """Wait while ``may_finish_work``, for at most ``timeout_s``."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._until(lambda: not self.may_finish_work), timeout_s)
 
     async def wait_until_loaded(self) -> Loaded:
         """Raises ``WorkerFailed``."""

@@ -43,6 +43,10 @@ RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on
 RELOAD_STEP_S: Final = 0.5  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
 REMOVAL_S: Final = 1.5  # for the mesh to notice that a worker was killed
 SURGE_POLL_S: Final = 1.0
+RETIRE_POLL_S: Final = 1.0
+# For each configured worker, this many replaced ones may be finishing their work. Work that never ends must not fill
+# the machine with processes, so the oldest beyond that gets the grace period.
+MAX_REPLACED_PER_WORKER: Final = 3
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
@@ -303,7 +307,28 @@ class Supervisor:
                 else:
                     await self._stop_workers([successor])
         await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
-        await self._stop_workers([worker])
+        await self._stop_unhealthy(worker)
+
+    async def _stop_unhealthy(self, worker: WorkerProcess) -> None:
+        """Stop a worker, but let its running work finish first if its fault allows that.
+
+        The last worker that serves keeps taking work until it is idle, because callers would have no other.
+        """
+        if worker.has_exited:
+            return
+        while worker.may_finish_work and worker not in self._replaced[: -MAX_REPLACED_PER_WORKER * self._count]:
+            has_successor = worker in self._replaced
+            is_last = all(each is worker for each in self.serving)
+            worker.retire(leaves_service=has_successor or not is_last, has_successor=has_successor)
+            await worker.wait_for_work(RETIRE_POLL_S)
+        if not worker.is_stopping:
+            await self._stop_worker(worker, skips_grace_period=False)
+
+    @property
+    def _replaced(self) -> list[WorkerProcess]:
+        """The unhealthy workers that have no keeper any more and are not being stopped, the oldest first."""
+        kept = self._workers.values()
+        return [each for each in self._processes if each in self._unhealthy and not (each in kept or each.is_stopping)]
 
     async def _can_overlap(self, worker: WorkerProcess) -> bool:
         """Whether a worker with another name can take over while this one runs."""
@@ -320,7 +345,11 @@ class Supervisor:
                 with contextlib.suppress(WorkerFailed):
                     await unless(self._stop.restart, self._run_surge_worker(surge))
                 self._print_traceback(surge)
-                await self._stop_worker(surge, skips_grace_period=False)
+                if surge.unhealthy is not None and surge.unhealthy.may_finish_work:
+                    self._report_unhealthy(surge, surge.unhealthy)
+                    self._group.create_task(self._stop_unhealthy(surge))
+                else:
+                    await self._stop_worker(surge, skips_grace_period=False)
             self._blocked.clear()
 
     async def _run_surge_worker(self, surge: WorkerProcess) -> None:
@@ -400,6 +429,7 @@ class Supervisor:
         if not self._settings.reload:
             self._log.event(Report("workers_restarting", ["restarting the workers"]))
         if await (self._replace_one_by_one() if is_rolling else self._replace_all()):
+            await self._stop_workers(self._replaced)  # They run the old code too.
             self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=self._network.node_id)
             if is_rolling:
                 self._log.event(Report("workers_restarted", ["all workers have been replaced"]))

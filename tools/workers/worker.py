@@ -13,12 +13,13 @@ import threading
 import time
 import traceback
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final
 
 import zmesh
-from zmesh import AgentNetwork
+from zmesh import Agent, AgentNetwork
 from zmesh.base.model import NodeStatus, clean
 from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
@@ -32,11 +33,26 @@ from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, runn
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.workers import channel
-from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
-from zmesh.tools.workers.heartbeat import WorkerWatchdog, track_executor_calls
+from zmesh.tools.workers.abandoned_threads import AbandonedThreads
+from zmesh.tools.workers.channel import (
+    Drain,
+    Drained,
+    FatalError,
+    Forked,
+    Join,
+    Load,
+    Loaded,
+    Ready,
+    Retire,
+    Retired,
+    Stop,
+)
+from zmesh.tools.workers.heartbeat import WorkerWatchdog
+from zmesh.topics.decorator import subscriber_options_of
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
+RETIRE_POLL_S: Final = 0.05  # short, so that a busy worker finds a moment without running work
 FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times
 
 
@@ -124,11 +140,12 @@ class WorkerNode:
         self._stop = stop
         self._joins: asyncio.Queue[Join] = asyncio.Queue()
         self._drains: asyncio.Queue[Drain] = asyncio.Queue()
+        self._retirements: asyncio.Queue[Retire] = asyncio.Queue()
+        self._has_left_service = False
 
     async def run(self, supervisor: socket.socket) -> None:
         """Serve until the supervisor says so, or is gone. Raises ``NetworkError``."""
         self._stop.attach()
-        track_executor_calls(asyncio.get_running_loop())
         descriptor = supervisor.fileno()
         direct_descriptors.add(descriptor)
         reader, writer = await asyncio.open_unix_connection(sock=supervisor, limit=channel.MAX_LINE_BYTES)
@@ -150,6 +167,8 @@ class WorkerNode:
                     self._joins.put_nowait(message)
                 case Drain():
                     self._drains.put_nowait(message)
+                case Retire():
+                    self._retirements.put_nowait(message)
                 case Stop(skips_grace_period=True):
                     self._stop.hurry()
                 case Stop() if not (self._stop.is_set or (message.only_if_idle and self._has_work())):
@@ -161,16 +180,17 @@ class WorkerNode:
 
     async def _join_and_serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
         network = self._network
+        threads = AbandonedThreads(network, ThreadPoolExecutor())
         with starting():
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
         if not self._stop.is_set:
-            await self._serve(join, writer)
+            await self._serve(join, threads, writer)
 
-    async def _serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, join: Join, threads: AbandonedThreads, writer: asyncio.StreamWriter) -> None:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
-        watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, writer.write)
+        watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, threads, writer.write)
         serving = running(network, self._application, self._stop, watchdog)
         async with _logging_incidents(network, self._log), serving as agents:
             if self._stop.is_set:
@@ -179,7 +199,11 @@ class WorkerNode:
                 await self._stop.unless_set(self._greet_other_nodes())
             agent_ids = tuple(agent.agent_id for agent in agents)
             writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
-            await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
+            retiring = asyncio.ensure_future(self._retire(agents, threads, watchdog, writer))
+            try:
+                await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
+            finally:
+                await cancelled(retiring)
             await finish_running_work(network, self._stop)
             _report_shutdown_code(writer, is_running=True)
         _report_shutdown_code(writer, is_running=False)
@@ -200,12 +224,43 @@ class WorkerNode:
             finally:
                 if draining is not None:
                     await cancelled(draining)
-            self._network.set_maintenance(is_on)
+            self._network.set_maintenance(is_on or self._has_left_service)
 
     async def _drain(self, writer: asyncio.StreamWriter) -> None:
         while await self._network.drain(DRAIN_STEP_S):
             pass
         writer.write(channel.encode(Drained()))
+
+    async def _retire(
+        self, agents: Sequence[Agent], threads: AbandonedThreads, watchdog: WorkerWatchdog, writer: asyncio.StreamWriter
+    ) -> None:
+        """Follow the orders to retire, and tell the supervisor when the running work has finished."""
+        order = await self._retirements.get()
+        grace_ends = time.monotonic() + self._network.config.grace_period_s
+        if order.has_successor:
+            await self._unsubscribe(agents)
+        while True:
+            if order.leaves_service and not self._has_left_service:
+                self._has_left_service = True
+                await node_of(self._network).retire()
+            # Abandoned threads may be healthy. Only those that have kept other work waiting get a time limit.
+            awaited = threads.running() if order.has_successor else set()
+            if time.monotonic() >= grace_ends:
+                awaited -= watchdog.culprits
+            if not (awaited or threads.has_live_work()):
+                break
+            await asyncio.sleep(RETIRE_POLL_S)
+            if not self._retirements.empty():
+                order = self._retirements.get_nowait()
+        writer.write(channel.encode(Retired()))
+
+    async def _unsubscribe(self, agents: Sequence[Agent]) -> None:
+        """Leave the topics whose events the successor gets too. Queue groups avoid a node in maintenance anyway."""
+        for definition, agent in zip(self._application.definitions, agents, strict=True):
+            options = subscriber_options_of(definition.handler)
+            if options is not None and options.subscription.queue is None:
+                with contextlib.suppress(NetworkError):  # The user's code may have closed the agent.
+                    await agent.leave_group(options.subscription.topic)
 
 
 def _report_shutdown_code(writer: asyncio.StreamWriter, *, is_running: bool) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from zmesh.base.model import NodeStatus
@@ -48,17 +49,20 @@ class GracePeriod:
         self._settling_s = settling_s
         self._has_begun = False
 
+    async def retire(self, coordination: Coordination) -> None:
+        """Take no new work, and give the running work no time limit until ``wait`` is called.
+
+        Returns when the callers know that.
+        """
+        self._stop_taking_work(coordination, inf)
+        await self._wait_for_callers()
+
     async def wait(self, coordination: Coordination, grace_s: float) -> None:
         """Wait up to ``grace_s`` for the running calls and jobs to finish. Calling this again does nothing."""
-        from zmesh.coordinator.coordination import begin_shutdown
-
         if self._has_begun:
             return
         self._has_begun = True
-        begin_shutdown(coordination, grace_s)
-        # Running work may need a function that only this node serves, so keep this node available for its own calls.
-        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
-        self._drainer.set(True)
+        self._stop_taking_work(coordination, grace_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await self._wait_for_callers()
@@ -80,6 +84,14 @@ class GracePeriod:
         from zmesh.coordinator.coordination import end_shutdown
 
         await end_shutdown(coordination, timeout_s)
+
+    def _stop_taking_work(self, coordination: Coordination, grace_s: float) -> None:
+        from zmesh.coordinator.coordination import begin_shutdown
+
+        begin_shutdown(coordination, grace_s)
+        # Running work may need a function that only this node serves, so keep this node available for its own calls.
+        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
+        self._drainer.set(True)
 
     async def _wait_for_callers(self) -> None:
         if all(node.is_self or node.status is NodeStatus.DISCONNECTED for node in self._registry.nodes()):

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -51,6 +51,18 @@ _END: Final = object()
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Invocation], object]
+
+
+class JobWorker(Protocol):
+    """The worker that runs a function's jobs on this node."""
+
+    @property
+    def running_jobs(self) -> int:
+        """The number of jobs that have not ended, and hold a concurrency slot."""
+
+    @property
+    def keeps_jobs_waiting(self) -> bool:
+        """Whether jobs wait for a slot of this worker, or for the end of an earlier attempt on it."""
 
 
 class FunctionServer:
@@ -104,6 +116,7 @@ class FunctionServer:
         # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
         self._description = msgspec.json.encode(fields, enc_hook=str)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
+        self.job_worker: JobWorker | None = None
         self.slots: Slots | None = None
         if options.concurrency:
             self.slots = Slots(options.concurrency, runtime.clock)
@@ -277,6 +290,12 @@ class FunctionServer:
     def waiting_in(self, mailbox: Mailbox) -> int:
         """Count the calls that have arrived, and are waiting for a handler, a concurrency slot or a thread."""
         return mailbox.queued + (max(0, mailbox.running - self._max_running) if self._max_running else 0)
+
+    @property
+    def is_slot_awaited(self) -> bool:
+        """Whether a call or a job waits for what the function's running work holds."""
+        has_waiting_calls = self.slots is not None and self.slots.has_waiting_calls
+        return has_waiting_calls or (self.job_worker is not None and self.job_worker.keeps_jobs_waiting)
 
     def close(self) -> None:
         """Close the thread pools. A busy thread exits when its call ends."""

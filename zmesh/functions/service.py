@@ -106,6 +106,11 @@ class FunctionService:
         return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
 
     @property
+    def servers(self) -> list[FunctionServer]:
+        """The servers of all functions, and of all methods of actors."""
+        return list(self._servers)
+
+    @property
     def catalog(self) -> Catalog:
         node = self.node()
         if self._catalog is None:

@@ -18,8 +18,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, Final, Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakSet
 
 import msgspec
 
@@ -43,8 +43,8 @@ SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = conte
     "zmesh_served", default=None
 )
 _already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
-# Calls in threads that nobody waits for any more, with the loop's time since when. A supervised worker checks them.
-abandoned_calls: Final[WeakKeyDictionary[object, float]] = WeakKeyDictionary()
+# A supervised worker checks whether the abandoned calls of these pools keep other work waiting.
+pools_with_abandoned_calls: Final[WeakSet[ThreadPool]] = WeakSet()
 
 
 def check_cancelled() -> None:
@@ -130,6 +130,13 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
             self.ended()
 
 
+class Abandoned(NamedTuple):
+    """Describes an unfinished call that nobody waits for any more."""
+
+    since: float  # by the loop's clock
+    holds_slot: bool  # The call keeps a concurrency slot until it ends.
+
+
 class ThreadPool:
     """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each call at once instead."""
 
@@ -145,6 +152,7 @@ class ThreadPool:
         self._incidents = incidents
         self._overdue_s = overdue_s
         self._overdue = 0  # threads whose calls were cancelled long ago
+        self.abandoned: dict[WorkItem, Abandoned] = {}
         self.loop = loop
         self._name = name
         self._limit = limit
@@ -177,8 +185,9 @@ class ThreadPool:
         if call.has_ended:
             release_locals(call.outcome[1])
             return
-        abandoned_calls[call] = self.loop.time()
         ended = call.ended
+        self.abandoned[call] = Abandoned(self.loop.time(), holds_slot=ended is not None)
+        pools_with_abandoned_calls.add(self)
         is_overdue = False
 
         def mark_overdue() -> None:
@@ -188,6 +197,10 @@ class ThreadPool:
 
         def end() -> None:
             timer.cancel()
+            self.abandoned.pop(call, None)
+            call.ended = None  # This function refers to the call, which would be a reference cycle.
+            if not self.abandoned:
+                pools_with_abandoned_calls.discard(self)
             if is_overdue:
                 self._count_overdue(-1)
             if ended is not None:
@@ -196,6 +209,14 @@ class ThreadPool:
         timer = self.loop.call_later(self._overdue_s, mark_overdue)
         call.ended = end
 
+    @property
+    def thread_count(self) -> int:
+        return self._count
+
+    def queued(self) -> set[WorkItem]:
+        """The calls that cannot start until a thread ends its call."""
+        return set() if self._idle or self._count < self._limit else set(self._calls.copy())
+
     def _count_overdue(self, change: int) -> None:
         self._overdue += change
         if self._incidents is not None and self._overdue and not self._is_closed:
@@ -203,7 +224,7 @@ class ThreadPool:
                 f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
                 f"({self._overdue}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
                 "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node. With "
-                "--workers, that happens automatically"
+                "--workers, that happens automatically once other work has to wait"
             )
             self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
         elif self._incidents is not None:

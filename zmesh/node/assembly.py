@@ -459,6 +459,10 @@ class Node:
                 self._incidents.end(IncidentKind.DISK_FULL, source=directory)
             await self.plane.runtime.timers.sleep_intervals(DISK_CHECK_INTERVALS)
 
+    async def retire(self) -> None:
+        """Stop accepting work, and let running calls and jobs continue until ``finish_running_work`` limits them."""
+        await self._grace_period.retire(self.coordination)
+
     async def finish_running_work(self) -> None:
         """Stop accepting work, and wait up to ``grace_period_s`` for running calls and jobs to finish."""
         await self._grace_period.wait(self.coordination, self.config.grace_period_s)

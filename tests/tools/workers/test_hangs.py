@@ -46,11 +46,7 @@ async def in_task(how: str) -> None:
 async def in_step(context: zmesh.Context, how: str) -> None:
     await context.step(hang, how)
 
-@zmesh.function(durable=True, time_limit_s=1)
-async def in_executor(how: str) -> None:
-    await asyncio.to_thread(hang, how)
-
-@zmesh.function
+@zmesh.function(durable=True, concurrency=1)
 def in_thread(how: str) -> None:
     hang(how)
 
@@ -168,20 +164,6 @@ def test_a_stopped_worker_is_not_ready_and_is_replaced(tmp_path: Path) -> None:
 
         soon(is_reported, "the node stays ready")
         assert finish(tmp_path, innocent) == ["moved", "done"]
-
-
-@pytest.mark.slow
-def test_a_thread_past_its_time_limit_gets_its_worker_replaced(tmp_path: Path) -> None:
-    with serving(tmp_path, "--workers", "1", "--grace-period-s", "0.5") as (node, mesh):
-        with pytest.raises(zmesh.NetworkError):
-            mesh.remote("in_thread", timeout_s=2)("sleep")
-        node.event("worker_stopped")
-        mesh.remote("in_executor").spawn("database")
-        call, job = events(node, "worker_unhealthy", 2)
-        assert "time.sleep(1000)" in call["stack"]
-        assert "begin exclusive" in job["stack"]
-        events(node, "worker_started", 3)
-        os.kill(job["pid"], signal.SIGKILL)  # asyncio waits for its executor until the shutdown watchdog ends it
 
 
 @pytest.mark.slow

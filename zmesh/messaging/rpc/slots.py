@@ -41,6 +41,7 @@ class Slots:
         self._limit = limit
         self._clock = clock
         self.free = limit
+        self.waiting_calls = 0  # those in ``enter``
         self._numbers = count()
         self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
         self._cancelled = 0  # since the heap was last cleaned
@@ -50,7 +51,16 @@ class Slots:
     async def enter(self, message: ReceivedMessage) -> None:
         """Wait for a slot. ``leave`` must follow."""
         if not self._claim((message.sender_node or "", message.from_agent)):
-            await self.take(message.priority)
+            self.waiting_calls += 1
+            try:
+                await self.take(message.priority)
+            finally:
+                self.waiting_calls -= 1
+
+    @property
+    def has_waiting_calls(self) -> bool:
+        """Whether a call waits for a slot, here or at its caller. Jobs do not count."""
+        return bool(self.waiting_calls) or any(want.outbox.closed is None for want in self._wants.values())
 
     async def take(self, priority: MessagePriority = MessagePriority.NORMAL) -> None:
         """``enter``, for work that has no grant, such as a job."""

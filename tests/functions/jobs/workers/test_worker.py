@@ -83,6 +83,36 @@ async def test_a_drain_gives_a_running_job_the_grace_period(mesh, settings, node
     assert begun == nodes
 
 
+@pytest.mark.parametrize(("stops", "nodes"), [(False, ["worker"] * 3), (True, ["worker", "store", "store"])])
+@simulated
+async def test_a_retiring_node_lets_a_job_finish_until_it_is_told_to_stop(mesh, stops, nodes):
+    steps = []
+    has_begun = asyncio.Event()
+
+    async def send(context: zmesh.Context, batch: int) -> None:
+        steps.append(context.network.node_id)
+        has_begun.set()
+        await asyncio.sleep(4.0)
+
+    @zmesh.function(durable=True)
+    async def send_all(context: zmesh.Context) -> None:
+        for batch in range(3):
+            await context.step(send, context, batch)
+
+    store = await mesh.node("store")
+    worker = await serving(mesh, send_all, voter=False, grace_period_s=2.0)
+    job = await store.remote(send_all).spawn()
+    await has_begun.wait()
+    await store.serve(send_all)
+    await node_of(worker).retire()
+    await asyncio.sleep(2.5)
+    if stops:
+        await node_of(worker).finish_running_work()
+        await node_of(worker).hand_over_jobs()
+    await job.result()
+    assert steps == nodes
+
+
 @simulated
 async def test_a_retried_job_waits_until_its_cancelled_attempt_has_ended(mesh):
     events = []

@@ -7,7 +7,7 @@ import concurrent.futures
 import contextlib
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import dropwhile
 from os import sep
@@ -107,31 +107,22 @@ def task_stack(task: asyncio.Task[Any]) -> Frames:
 
 def _executor_stack(work: Any) -> Frames:
     """The stack of the thread that runs this ``partial`` of a job's ``asyncio.to_thread``."""
-    for innermost in sys._current_frames().values():
-        frames = list(walk_stack(innermost))
-        calls = (frame.f_locals.get("call") for frame, _ in frames if frame.f_code.co_qualname in _CALL_RUNNERS)
-        # The thread runs a copy of the partial. Their function is the ``run`` method of a context of their own.
-        if any(getattr(call, "func", None) is work.func for call in calls):
-            return frames[::-1]
-    return []
+    # The thread runs a copy of the partial. Their function is the ``run`` method of a context of their own.
+    return next(call_stacks(lambda call: getattr(call, "func", None) is work.func), [])
 
 
 def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[Frames]:
     """The stacks of the pool threads in whose context the variable has this value."""
+    return call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(variable) is value)
+
+
+def call_stacks(is_wanted: Callable[[object], bool]) -> Iterator[Frames]:
+    """The stacks of the threads of pools and executors that run a wanted call."""
     for innermost in sys._current_frames().values():
         frames = list(walk_stack(innermost))
-        calls = (frame.f_locals.get("self") for frame, _ in frames if frame.f_code is ThreadCall.run.__code__)
-        if any(call is not None and call.context.get(variable) is value for call in calls):
+        calls = (frame.f_locals.get("call") for frame, _ in frames if frame.f_code.co_qualname in _CALL_RUNNERS)
+        if any(map(is_wanted, calls)):
             yield frames[::-1]
-
-
-def call_stack(call: object) -> list[SourceLine] | None:
-    """The stack of the thread that runs one of the ``abandoned_calls``; None if no thread does."""
-    for innermost in sys._current_frames().values():
-        runners = (frame for frame, _ in walk_stack(innermost) if frame.f_code.co_qualname in _CALL_RUNNERS)
-        if any(frame.f_locals.get("call") is call for frame in runners):
-            return frame_stack(innermost)
-    return None
 
 
 def frame_stack(innermost: FrameType | None) -> list[SourceLine]:

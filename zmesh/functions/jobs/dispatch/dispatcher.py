@@ -227,7 +227,8 @@ class JobDispatcher:
         supply.limit = session.limit
         supply.queued = queue.length
         has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
-        supply.has_ready_jobs = (bool(self._ready) or has_skipped) and queue.has_permit
+        holds_awaited_key = queue.key_limiter is not None and queue.key_limiter.delays_jobs(session.demand.deferred)
+        supply.has_ready_jobs = (bool(self._ready) or has_skipped or holds_awaited_key) and queue.has_permit
         supply.interval = queue.other_keys.get(self._keys.interval, b"")
         if self._loaded.is_set():
             supply.revision = self._revision

@@ -37,16 +37,16 @@ class JobQueue:
         self._wall_ms = store.runtime.wall_ms
         self._delayed = DelayQueue(self._wall_ms, self.requeue)
         self._scheduler = Scheduler(settings.fingerprint, store, settings.cron, self.jobs)
-        self._key_limiter: KeyLimiter | None = None
+        self.key_limiter: KeyLimiter | None = None
         if settings.key_limit is not None:
-            self._key_limiter = KeyLimiter(store, context.server, settings.key_limit, self.ready)
+            self.key_limiter = KeyLimiter(store, context.server, settings.key_limit, self.ready)
         self._rate_limiter: RateLimiter | None = None
         if settings.rate_limit is not None:
             self._rate_limiter = RateLimiter(store, settings.rate_limit, self.workers, self.ready.wakeup)
 
     async def run(self, loaded: asyncio.Event) -> None:
         try:
-            await race(self._scheduler.run(loaded), *([self._key_limiter.run()] if self._key_limiter else []))
+            await race(self._scheduler.run(loaded), *([self.key_limiter.run()] if self.key_limiter else []))
         finally:
             self._delayed.close()
             if self._rate_limiter is not None:
@@ -62,7 +62,7 @@ class JobQueue:
 
     def idle_s(self) -> float:
         """Return the time until a job can next start, unless the store changes."""
-        if self.ready or (self._key_limiter is not None and self._key_limiter.is_reading):
+        if self.ready or (self.key_limiter is not None and self.key_limiter.is_reading):
             return 0.0
         return max(0.0, (min(self._delayed.next_ms, self._scheduler.next_ms) - self._wall_ms()) / 1000)
 
@@ -87,10 +87,10 @@ class JobQueue:
             self._scheduler.update(entry)
         elif self._rate_limiter is not None and entry.key.startswith(keys.permit):
             self._rate_limiter.update(entry, is_initial=is_initial)
-        elif self._key_limiter is not None and entry.key.startswith(keys.gate):
-            self._key_limiter.update_gate(entry)
-        elif self._key_limiter is not None and entry.key.startswith(keys.hold):
-            self._key_limiter.update_hold(entry)
+        elif self.key_limiter is not None and entry.key.startswith(keys.gate):
+            self.key_limiter.update_gate(entry)
+        elif self.key_limiter is not None and entry.key.startswith(keys.hold):
+            self.key_limiter.update_hold(entry)
 
     def _update_worker(self, name: str, *, is_registered: bool) -> None:
         if is_registered:
@@ -111,8 +111,8 @@ class JobQueue:
         self.declined.pop(job_id, None)
         entry = self.jobs.get(job_id)
         record = None if entry is None else read_record(entry.value)
-        if self._key_limiter is not None:
-            self._key_limiter.update_job(job_id, record)
+        if self.key_limiter is not None:
+            self.key_limiter.update_job(job_id, record)
         if entry is None or record is None:
             return None
         if record.worker:
@@ -127,10 +127,10 @@ class JobQueue:
             self._delayed.add(job_id, record.wakes_ms, entry.create_revision)
             return record
         at_front = at_front or record.starts > 0  # A job that has started once goes before new ones.
-        if self._key_limiter is None:
+        if self.key_limiter is None:
             self.ready.add(job_id, at_front=at_front, priority=record.priority)
         else:
-            self._key_limiter.add(job_id, entry.create_revision, record, at_front=at_front)
+            self.key_limiter.add(job_id, entry.create_revision, record, at_front=at_front)
         return record
 
     def may_claim(self, worker: str, job_id: str) -> bool:
@@ -144,12 +144,12 @@ class JobQueue:
         """Reserve the limits for a ready job. This needs ``has_permit``, and ``release`` must follow."""
         entry = self.jobs[job_id]
         permit = None if self._rate_limiter is None else self._rate_limiter.reserve()
-        key, gate_below = ("", 0) if self._key_limiter is None else self._key_limiter.terms_of(job_id)
+        key, gate_below = ("", 0) if self.key_limiter is None else self.key_limiter.terms_of(job_id)
         return Offer(job_id, entry.value, entry.mod_revision, permit, key, gate_below)
 
     def release(self, offer: Offer, concurrency_key: str = "") -> None:
         """End an offer. A worker supplies ``concurrency_key`` if the dispatcher could not decode the arguments."""
         if self._rate_limiter is not None and offer.permit is not None:
             self._rate_limiter.release(*offer.permit)
-        if self._key_limiter is not None and concurrency_key:
-            self._key_limiter.learn(offer.job_id, concurrency_key)
+        if self.key_limiter is not None and concurrency_key:
+            self.key_limiter.learn(offer.job_id, concurrency_key)

@@ -110,6 +110,13 @@ class KeyLimiter:
     def is_reading(self) -> bool:
         return bool(self._unread or self._computing)
 
+    def delays_jobs(self, job_ids: Sequence[str]) -> bool:
+        """Whether any job waits for a hold of one of these jobs."""
+        holds = (hold.removeprefix(self._store.keys.hold) for each in job_ids for hold in self._holds.get(each, ()))
+        groups = (self._groups[hold.partition(" ")[0]] for hold in holds)
+        is_key_awaited = any(len(group.waiting) > len(group.admitted) for group in groups)
+        return is_key_awaited or any(job_id in self._behind_hold for job_id in job_ids)
+
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
@@ -188,6 +195,7 @@ class KeyLimiter:
             self._waiting[job.job_id] = job
             insort(self._group(key).waiting, job)
             self._refill(key)
+            self._ready.wakeup.set()  # The dispatcher tells its own worker about ``delays_jobs``.
 
     def _withdraw(self, job_id: str) -> None:
         self._unread.pop(job_id, None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from math import inf
 
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.messaging.rpc.slots import Slots
@@ -111,8 +112,11 @@ class JobSlot:
         await self.acquire()
 
     async def drain(self, grace_s: float | None) -> None:
-        """Keep the job from starting new work, and wait up to ``grace_s`` seconds for the job to release its slot."""
-        self.is_draining = True
+        """Keep the job from starting new work, and wait up to ``grace_s`` seconds for the job to release its slot.
+
+        With infinite time, the job continues until it ends or is suspended.
+        """
+        self.is_draining = self.is_draining or grace_s != inf
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 while self.has_slot:

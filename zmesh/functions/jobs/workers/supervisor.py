@@ -91,7 +91,7 @@ class WorkerSupervisor:
         while True:
             name = f"{self._processes.own()} {next(self._worker_numbers)}"
             worker = Worker(name, context, self._shared, partial(self._is_healthy, agent_id))
-            self._workers[agent_id] = worker
+            self._workers[agent_id] = context.server.job_worker = worker
             try:
                 await worker.run()
             except (PeerLost, NotJoined):  # the node has left
@@ -138,7 +138,7 @@ class WorkerSupervisor:
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
         """The worker keeps its dispatcher meanwhile, so that its jobs can still be cancelled."""
         try:
-            await worker.hand_over(self._node.config.grace_period_s, waits_for_threads=True)
+            await worker.hand_over(self._shutdown_grace_s or self._node.config.grace_period_s, waits_for_threads=True)
         finally:
             worker_task.cancel()
             worker.close()
@@ -169,6 +169,9 @@ class WorkerSupervisor:
 
     def begin_shutdown(self, grace_s: float) -> None:
         self._shutdown_grace_s = grace_s
+        # A handover that has begun earlier may have no time limit.
+        for worker in self._hand_overs:
+            self._tasks.spawn(worker.hand_over(grace_s, waits_for_threads=True), "job handover")
 
     async def leave(self, timeout_s: float) -> None:
         """Hand all jobs over, even those in threads: a thread cannot be stopped, but its process is about to end."""

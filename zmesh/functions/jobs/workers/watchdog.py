@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 from msgspec import Struct
@@ -83,7 +84,7 @@ class WorkerActivity(NamedTuple):
     is_busy: bool  # a job runs or waits for a slot, so the worker could stall without any change in the store
     has_waiting_jobs: bool  # for a concurrency slot, or for the end of their own earlier attempt
     is_healthy: bool
-    running_job: str | None  # the id of one that holds a concurrency slot
+    running_jobs: list[str]  # the ids of those that hold a concurrency slot
 
 
 class QueueWatchdog:
@@ -91,11 +92,9 @@ class QueueWatchdog:
 
     A stalled worker writes its reason into its own key. The queue is stalled when all workers have done so, and a
     declined job is stuck when all have declined it. Callers read the same keys for ``JobStatus.obstacle``.
-
-    The worker passes on what it learns, and calls ``check`` whenever ``wait_until_due`` returns.
     """
 
-    def __init__(self, worker: str, store: JobStore) -> None:
+    def __init__(self, worker: str, store: JobStore, workers: Mapping[str, KeyValue]) -> None:
         self._worker = worker
         self._store = store
         self._function = store.function
@@ -104,17 +103,13 @@ class QueueWatchdog:
         self._clock = asyncio.get_running_loop().time
         self._detector = QueueStallDetector()
         self._stored_interval = self._detector.longest
-        self._workers: dict[str, KeyValue] = {}  # by name
+        self._workers = workers  # the registrations, by name
         self._declined: dict[str, JobRecord] = {}  # by id
         self._is_outdated = False  # one of those two has changed since the last report
         self._open: set[IncidentKind] = set()
         self._wakeup = asyncio.Event()
 
-    def update_worker(self, name: str, entry: KeyValue) -> None:
-        if entry.version:
-            self._workers[name] = entry
-        else:
-            self._workers.pop(name, None)
+    def note_registrations(self) -> None:
         self._is_outdated = True
         self._wakeup.set()
 
@@ -140,22 +135,20 @@ class QueueWatchdog:
         """A job has ended by itself."""
         self._detector.learn(self._clock() - progressed_at, self._runtime.wall_ms())
 
-    async def wait_until_due(self) -> None:
-        """An idle worker has no timer."""
-        await self._wakeup.wait()
-        await asyncio.sleep(CHECK_INTERVAL_S)
-        self._wakeup.clear()
-
-    async def check(self, activity: WorkerActivity) -> None:
-        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
-        if self._is_outdated:
-            self._report()
-        if activity.is_busy or activity.has_waiting_jobs:
-            self._wakeup.set()
-        try:
-            await self._publish(self._stall_reason(activity))
-        except (MinorityPartition, LeaseGone):  # these have incidents of their own
-            self._wakeup.set()
+    async def run(self, read_activity: Callable[[], WorkerActivity]) -> NoReturn:
+        """An idle worker has no timer. Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        while True:
+            await self._wakeup.wait()
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            activity = read_activity()
+            if not (activity.is_busy or activity.has_waiting_jobs):
+                self._wakeup.clear()
+            if self._is_outdated:
+                self._report()
+            try:
+                await self._publish(self._stall_reason(activity))
+            except (MinorityPartition, LeaseGone):  # these have incidents of their own
+                self._wakeup.set()
 
     def _stall_reason(self, activity: WorkerActivity) -> str:
         """Why this worker is stalled; otherwise ""."""
@@ -167,10 +160,10 @@ class QueueWatchdog:
         node = self._runtime.node_id
         if not activity.is_healthy:
             cause = f"the health check of the worker on {node} fails"
-        elif activity.running_job is not None:
+        elif activity.running_jobs:
             cause = (
-                f"the running jobs on {node} show none, such as {activity.running_job!r}. Cancel them if they hang. If "
-                "they are just long, call context.progress() in them, or add workers"
+                f"the running jobs on {node} show none, such as {activity.running_jobs[0]!r}. Cancel them if they "
+                "hang. If they are just long, call context.progress() in them, or add workers"
             )
         else:
             cause = (

@@ -89,7 +89,7 @@ class Worker:
 
         self._workers: dict[str, KeyValue] = {}  # the registrations, by name
         self._seen_at: dict[str, float] = {}  # the loop time at which each registration was seen
-        self._watchdog = QueueWatchdog(name, context.store)
+        self._watchdog = QueueWatchdog(name, context.store, self._workers)
         self._limits = HeldLimits(name, context.store)
         self._client = DispatchClient(name, context, shared.channel, self._may_claim)
         new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
@@ -124,6 +124,15 @@ class Worker:
         """The number of jobs that this worker claims or runs."""
         return len(self._job_tasks)
 
+    @property
+    def running_jobs(self) -> int:
+        return len(self._activity().running_jobs)
+
+    @property
+    def keeps_jobs_waiting(self) -> bool:
+        is_deferring = bool(self._client.deferred) and self._client.latest.has_ready_jobs
+        return is_deferring or (self._activity().has_waiting_jobs and not self._context.slots.free)
+
     async def run(self) -> None:
         """Work until cancelled, or until the node has a new incarnation. Raises the store's errors."""
         receivers = self._shared.channel.receivers
@@ -136,7 +145,7 @@ class Worker:
                 self._client.run(),
                 self._limits.run(),
                 self._verify_loop(),
-                self._watchdog_loop(),
+                self._watchdog.run(self._activity),
                 self._store_error,
             )
         finally:
@@ -299,7 +308,7 @@ class Worker:
                 self._election.note_registration()
         elif name == self._name and known is not None and known.lease == self._lease:
             self._lease_lost.set()  # Another worker has presumed this one dead.
-        self._watchdog.update_worker(name, entry)
+        self._watchdog.note_registrations()
 
     # -- updates of this worker's jobs ---------------------------------------------------------------------------------
 
@@ -384,10 +393,8 @@ class Worker:
         job_id = offer.job_id
         record = read_record(offer.record)
         earlier = self._shared.attempts.get((self._store.function, job_id))
-        # An earlier attempt may still have a thread here, which cannot be stopped. Defer the job until it ends.
-        if earlier is not None and job_id not in self._client.deferred:
-            self._client.deferred[job_id] = None
-            earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
+        if earlier is not None:
+            self._defer(job_id)
         if record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
             self._client.give_back(job_id)
             return
@@ -402,6 +409,14 @@ class Worker:
         task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
         task.add_done_callback(partial(self._on_job_task_done, job_id, claim, record.worker == self._name))
+
+    def _defer(self, job_id: str) -> None:
+        """An earlier attempt may still have a thread here, which cannot be stopped. Defer the job until it ends."""
+        if job_id not in self._client.deferred:
+            self._client.deferred[job_id] = None
+            self._client.ask_soon()
+            earlier = self._shared.attempts[self._store.function, job_id]
+            earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
 
     def _on_earlier_attempt_done(self, job_id: str, _attempt: object) -> None:
         del self._client.deferred[job_id]
@@ -432,6 +447,8 @@ class Worker:
             closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
             self._closing[closing] = execution
             closing.add_done_callback(partial(self._end_attempt, job_id))
+            if execution.has_threads and self._context.settings.key_limit is not None:
+                self._defer(job_id)  # The dispatcher then says whether jobs wait for the key.
         self._interrupted.discard(job_id)
         self._client.refill()
         # A claim can succeed without a reply, and its retry can fail.
@@ -480,11 +497,6 @@ class Worker:
 
     # -- stalls --------------------------------------------------------------------------------------------------------
 
-    async def _watchdog_loop(self) -> NoReturn:
-        while True:
-            await self._watchdog.wait_until_due()
-            await self._watchdog.check(self._activity())
-
     def _activity(self) -> WorkerActivity:
         executions = self._executions.values()
         active = [execution for execution in executions if execution.needs_slot]
@@ -495,5 +507,5 @@ class Worker:
             is_busy=bool(active),
             has_waiting_jobs=has_waiting_jobs and not self._is_leaving,
             is_healthy=self._is_healthy(),
-            running_job=next(iter(running), None),
+            running_jobs=running,
         )

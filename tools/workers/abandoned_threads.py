@@ -1,0 +1,137 @@
+"""``AbandonedThreads``: finds the threads that keep a worker's other work waiting, and the work that can still finish.
+
+A thread is *abandoned* if its call, step or job has timed out or was cancelled. Python cannot stop it, and it may be
+healthy, so that alone is no reason to replace a worker. But it keeps its place in a thread pool, and perhaps a
+concurrency slot and a concurrency key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from zmesh import AgentNetwork
+from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.jobs.diagnostics.labels import run_call
+from zmesh.functions.thread_pool import ThreadCall, pools_with_abandoned_calls
+from zmesh.node.network import functions_of, node_of
+
+# A call that an executor has not started within this time is waiting for a thread, and not merely for the CPU.
+QUEUED_S: Final = 1.0
+
+
+@dataclass(eq=False, slots=True)
+class _ExecutorCall:
+    """A call of ``asyncio.to_thread`` or ``run_in_executor``."""
+
+    call: Callable[[], object]
+    executor: object
+    job: object
+    submitted_at: float
+    abandoned_at: float | None = None
+    has_started: bool = False
+
+
+class _Pool(NamedTuple):
+    """A snapshot of a thread pool or an executor that has abandoned threads."""
+
+    # This maps each running call that is abandoned to the loop's time since when.
+    abandoned: dict[object, float]
+    # These jobs and calls wait for a thread. A job counts once, however many of its steps are queued.
+    waiting: set[object]
+    has_other_threads: bool
+
+
+class AbandonedThreads:
+    """Inspects the thread pools of a worker's functions, actors and subscribers, and the executors of its loop."""
+
+    def __init__(self, network: AgentNetwork, internal: Executor) -> None:
+        """This wraps ``run_in_executor`` of the running loop. Create it before the user's code runs on the loop.
+
+        The node's own work runs in ``internal``, so that it does not queue behind hung calls.
+        """
+        self._network = network
+        self._loop = asyncio.get_running_loop()
+        self._run_in_executor = self._loop.run_in_executor
+        self._loop.run_in_executor = self._run_tracked  # type: ignore[method-assign, assignment]  # asyncio has no hook
+        self._internal = internal
+        self._executor_calls: set[_ExecutorCall] = set()  # those that are queued or running
+
+    def blocking(self, age_s: float) -> list[object]:
+        """Return the calls that were abandoned at least ``age_s`` ago, and whose threads keep other work waiting."""
+        found = [each for pool in self._pools() if pool.waiting for each in pool.abandoned.items()]
+        for server in functions_of(self._network).servers if pools_with_abandoned_calls else ():
+            if server.is_slot_awaited:
+                calls = (*server.threads.abandoned.items(), *server.step_threads.abandoned.items())
+                found += [(call, abandoned.since) for call, abandoned in calls if abandoned.holds_slot]
+        return [call for call, since in found if self._loop.time() - since >= age_s]
+
+    def running(self) -> set[object]:
+        """Return all abandoned calls whose threads still run."""
+        return {call for pool in self._pools() for call in pool.abandoned}
+
+    def has_live_work(self) -> bool:
+        """Whether any handler or job is running that does not depend on the end of an abandoned thread."""
+        count = sum(mailbox.running for mailbox in node_of(self._network).plane.mailboxes.values())
+        for server in functions_of(self._network).servers:
+            if server.job_worker is not None:
+                count += server.job_worker.running_jobs
+            # If a call waits for the slot of live work, that work is counted.
+            if server.slots is not None:
+                count -= server.slots.waiting_calls
+        return count > sum(len(pool.waiting) for pool in self._pools() if not pool.has_other_threads)
+
+    def _pools(self) -> Iterator[_Pool]:
+        for pool in [each for each in pools_with_abandoned_calls if each.loop is self._loop]:
+            queued = pool.queued()
+            abandoned: dict[object, float] = {
+                call: each.since for call, each in pool.abandoned.items() if call not in queued
+            }
+            waiting = {_job_of(call) or call for call in queued if call not in pool.abandoned}
+            yield _Pool(abandoned, waiting, pool.thread_count > len(abandoned))
+        all_calls = list(self._executor_calls)
+        for executor in {each.executor for each in all_calls if each.abandoned_at is not None}:
+            calls = [each for each in all_calls if each.executor is executor]
+            overdue_at = self._loop.time() - QUEUED_S
+            yield _Pool(
+                {each.call: each.abandoned_at for each in calls if each.abandoned_at is not None},
+                {each.job or each for each in calls if not each.has_started and each.submitted_at < overdue_at},
+                any(each.has_started and each.abandoned_at is None for each in calls),
+            )
+
+    # -- executors -----------------------------------------------------------------------------------------------------
+
+    def _run_tracked(self, executor: Executor | None, func: Callable[..., object], *args: object) -> Any:
+        is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
+        if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
+            return self._run_in_executor(executor or self._internal, func, *args)
+        tracked = _ExecutorCall(partial(func, *args), executor, RUNNING_JOB.get(), self._loop.time())
+        self._executor_calls.add(tracked)
+        try:
+            future = self._run_in_executor(executor, self._run_in_thread, tracked)
+        except BaseException:
+            self._executor_calls.discard(tracked)
+            raise
+        future.add_done_callback(partial(self._on_future_done, tracked))
+        return future
+
+    def _run_in_thread(self, tracked: _ExecutorCall) -> object:
+        tracked.has_started = True
+        try:
+            return run_call(tracked.call)
+        finally:
+            self._executor_calls.discard(tracked)
+
+    def _on_future_done(self, tracked: _ExecutorCall, _future: object) -> None:
+        if tracked.has_started:
+            tracked.abandoned_at = self._loop.time()
+        else:
+            self._executor_calls.discard(tracked)
+
+
+def _job_of(call: object) -> object:
+    return call.context.get(RUNNING_JOB) if isinstance(call, ThreadCall) else None
