@@ -18,11 +18,11 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help
 help:
 	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
-	@echo 'make test      lint, types and a test of every feature (under 3 minutes); changes nothing outside this checkout'
-	@echo 'make test-all  the same, then all other tests, also with root, servers and a browser (about 20 minutes)'
+	@echo 'make test      lint, types and a test of every feature; changes nothing outside this checkout'
+	@echo 'make test-all  the same, then test-standard (as in CI) and test-extended, below TESTS if it is set'
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
-	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see their tests catch each'
+	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      generate the reference pages for commands and settings'
 	@echo 'make site      build the manual as a site with search, in build/site'
@@ -175,21 +175,27 @@ check: $(VENV)/.installed-dev
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/python docs/reference.py --check
 
+# tests/selection.py describes the three tiers.
+TIER_OPTIONS = $(TESTS) $(if $(RECORD),--record)
+
 .PHONY: test
 test: $(VENV)/.installed-dev
-	@$(BIN)/python -m tests.run quick
+	@$(BIN)/python -m tests.run quick $(TIER_OPTIONS)
+
+.PHONY: test-standard test-extended
+test-standard test-extended: test-%: test-requirements
+	@$(BIN)/python -m tests.run $* $(TIER_OPTIONS)
 
 .PHONY: test-all
-test-all: test test-rest
+test-all: test test-standard test-extended
 
-# What `make test` leaves out. What these tests need is downloaded side by side.
-.PHONY: test-rest
-test-rest: $(VENV)/.installed-dev
+# What the tests beyond `make test` need is downloaded side by side.
+.PHONY: test-requirements
+test-requirements: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants $(VENV)/.installed-model site
 	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers $(LOWEST)/.installed frameworks; wait $$packages; wait $$newer
-	@$(BIN)/python -m tests.run rest
 
 # The tests of examples/retrieval download its embedding model into build/models.
 $(VENV)/.installed-model: $(VENV)/.installed-dev examples/retrieval/requirements-model.txt
@@ -198,6 +204,7 @@ $(VENV)/.installed-model: $(VENV)/.installed-dev examples/retrieval/requirements
 
 .PHONY: mistakes
 mistakes: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -q -n auto -m 'ablation and not system' $$(grep -rl mark.ablation tests --include='test_*.py')
 	$(BIN)/python -m tests.mistakes.plant
 
 $(VENV)/.installed-mutants: $(VENV)/.installed-dev

@@ -25,12 +25,13 @@ from hypothesis import HealthCheck, settings
 from zmq.utils import garbage
 
 from perf.harness.servers import release_ports
-from tests.run import only_computes
-from tests.selection import select, selected_names
+from tests.durations import read_slow_names
+from tests.selection import name_of, only_computes, tiers_of
 from zmesh.base.process.forks import direct_descriptors, locked_descriptors
 from zmesh.testing.plugin import local_mesh  # noqa: F401  # a fixture
 
 pytest_plugins = [
+    "tests.durations",
     "tests.support.directories",
     "tests.support.namespaces",
     "tests.support.routers",
@@ -102,6 +103,7 @@ _remember_abandoned_tasks()
 
 @pytest.hookimpl(tryfirst=True)  # before ``-m`` chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    slow_names = read_slow_names()
     for item in items:
         if only_computes(item.path):
             item.add_marker("computes")
@@ -109,8 +111,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("system")
         if item.get_closest_marker("sweep") and any(item.callspec.indices.values()):
             item.add_marker("slow")
-    for item in select(items, selected_names()):
-        item.add_marker("quick")
+        if name_of(item) in slow_names:
+            item.add_marker("slow")
+    for item, tier in zip(items, tiers_of(items, transport), strict=True):
+        item.add_marker(tier)
 
 
 @pytest.hookimpl(wrapper=True)

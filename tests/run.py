@@ -1,14 +1,13 @@
-"""What ``make test`` and ``make test-all`` run: ``python -m tests.run quick`` or ``rest``, then arguments for pytest.
+"""Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.run TIER [PATH ...]``.
 
-``quick`` is ``make check`` and the tests that ``selection.py`` selects. ``rest`` is all other tests.
+Other arguments go to pytest. The tier ``quick`` includes ``make check``.
 
 Tests that compute run first, one on each core. Tests in real time follow when the cores are free: they mostly wait, so
-more of them run at once, and nothing else makes them miss their deadlines.
-
-Nodes of one machine use Unix sockets. ``rest`` therefore repeats the tests of whole nodes on each transport between
-machines. To do that for any test, set ``TEST_TRANSPORT`` to ``zeromq`` or ``tls``.
+more of them run at once, and nothing else makes them miss their deadlines. The tests of whole nodes are then repeated
+on each transport between machines. To do that for any test, set ``TEST_TRANSPORT`` to ``zeromq`` or ``tls``.
 """
 
+import argparse
 import os
 import subprocess
 import sys
@@ -16,90 +15,113 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree
 
-from tests import selection
+from tests import durations, selection
 
 ROOT = Path(__file__).parents[1]
-MARKERS = {"quick": "quick", "rest": "not quick"}
-COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
 CORES = min(len(os.sched_getaffinity(0)), 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
-WHOLE_NODES = [
-    *(f"tests/messaging/{folder}" for folder in ("real", "rpc/real", "groups/real", "durable/real")),
-    *(f"tests/state/real/test_{name}.py" for name in ("state", "state_faults", "strong_values")),
-    *(f"tests/security/real/test_{name}.py" for name in ("policy", "sealed")),
-    "tests/coordinator/real",
-]
-IN_NAMESPACES = [f"tests/transport/real/test_{name}.py" for name in ("nat", "slow_links")]  # these have run on ZeroMQ
-ON_TRANSPORTS = {"zeromq": WHOLE_NODES, "tls": IN_NAMESPACES + WHOLE_NODES}
 
 
-def only_computes(path):
-    """Whether the folder of this test file says that its tests keep no deadline in real time."""
-    folders = set(path.relative_to(ROOT).parts) if path.is_relative_to(ROOT) else set()
-    return "real" not in folders and not COMPUTING.isdisjoint(folders)
+class Case(NamedTuple):
+    name: str
+    outcome: str
+    cpu_s: float | None = None
 
 
-def pytest(title, markers, workers, arguments, **variables):
-    """Run some tests, in a temporary directory that goes with them. Returns the outcome of each case."""
+def run_pytest(title, markers, workers, files, arguments, **variables):
+    """Run some tests, in a temporary directory that goes with them. Returns their cases."""
+    if not files:
+        return []
     print(f"\n== {title}", flush=True)
     with tempfile.TemporaryDirectory(prefix="zmesh-") as directory:
         os.chmod(directory, 0o711)  # tests of permissions act as another user
         report = Path(directory, "report.xml")
         command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"-n{workers}", "--dist=worksteal"]
-        environment = os.environ | variables | {"TMPDIR": directory}
-        code = subprocess.call([*command, f"--junitxml={report}", *arguments], env=environment)
-        cases = ElementTree.parse(report).iter("testcase") if report.exists() else ()
-        outcomes = [(f"{case.get('classname')}::{case.get('name')}", outcome(case)) for case in cases]
-    if code not in (0, NO_TESTS) and all(result != "failed" for _, result in outcomes):
-        outcomes.append(("pytest itself", "failed"))
-    return outcomes
+        command += [f"--junitxml={report}", *(f"tests/{file}" for file in files), *arguments]
+        code = subprocess.call(command, env=os.environ | variables | {"TMPDIR": directory})
+        elements = ElementTree.parse(report).iter("testcase") if report.exists() else ()
+        cases = [read_case(element) for element in elements]
+    if code not in (0, NO_TESTS) and all(case.outcome != "failed" for case in cases):
+        cases.append(Case("pytest itself", "failed"))
+    return cases
 
 
-def outcome(case):
-    kinds = {child.tag for child in case}
+def read_case(element):
+    properties = {each.get("name"): each.get("value") for each in element.iter("property")}
+    name = properties.get("name", element.get("name"))
+    kinds = {child.tag for child in element}
     if kinds & {"failure", "error"}:
-        return "failed"
-    return "skipped" if "skipped" in kinds else "passed"
+        return Case(name, "failed")
+    if "skipped" in kinds:
+        return Case(name, "skipped")
+    return Case(name, "passed", float(properties["cpu_s"]))
 
 
-def files_of(part):
-    """The files for each of the two runs. Collecting a file takes longer than running most of its tests."""
-    files = selection.selected_files() if part == "quick" else sorted(map(str, Path("tests").rglob("test_*.py")))
-    computing = [file for file in files if only_computes(ROOT / file) or "computes" in Path(file).read_text("utf-8")]
-    return computing, [file for file in files if not only_computes(ROOT / file)]
+def files_of(tier, paths):
+    """The tier's files below these paths. Collecting a file takes longer than running most of its tests."""
+    if tier == "quick":
+        files = {selection.TESTS / name.partition("::")[0] for name in selection.quick_names()}
+    else:
+        files = set(selection.TESTS.rglob("test_*.py"))
+    chosen = [file for file in files if any(file.is_relative_to(path) for path in paths)]
+    return sorted(file.relative_to(selection.TESTS).as_posix() for file in chosen)
 
 
-def main(part, *arguments):
-    began = time.monotonic()
-    os.chdir(ROOT)
-    markers = MARKERS[part]
-    computing, real_time = files_of(part)
+def run_tier(tier, files, arguments):
+    real_time = [file for file in files if not selection.only_computes(selection.TESTS / file)]
+    computing = [
+        file for file in files if file not in real_time or "computes" in (selection.TESTS / file).read_text("utf-8")
+    ]
     with tempfile.TemporaryFile("w+") as log:
-        check = ["make", "--no-print-directory", "check"] if part == "quick" else ["true"]
+        check = ["make", "--no-print-directory", "check"] if tier == "quick" else ["true"]
         with subprocess.Popen(check, stdout=log, stderr=log) as checking:
-            outcomes = pytest("tests that compute", f"{markers} and computes", CORES, [*computing, *arguments])
+            cases = run_pytest("tests that compute", f"{tier} and computes", CORES, computing, arguments)
         log.seek(0)
         if checks := log.read():
             print(f"\n== lint and types\n{checks}", end="", flush=True)
-    outcomes += pytest("tests in real time", f"{markers} and not computes", 2 * CORES, [*real_time, *arguments])
-    if part == "rest":
-        for transport, paths in ON_TRANSPORTS.items():
-            outcomes += pytest(f"tests over {transport}", "", 2 * CORES, [*paths, *arguments], TEST_TRANSPORT=transport)
-
-    counts = Counter(result for _, result in outcomes)
     if checking.returncode:
-        counts["failed"] += 1
-        print("FAILED make check: see 'lint and types' above")
-    if part == "quick" and not arguments:
-        for name in selection.not_run(selection.selected_names(), {case for case, _ in outcomes}):
-            counts["failed"] += 1
-            print(f"FAILED {name} is selected, but has not run: it does not exist, or has the marker `system`")
-    print(f"\n== {time.monotonic() - began:.0f} s")
-    print(f"{part}: {counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped")
-    return 1 if counts["failed"] or not counts["passed"] else 0
+        cases.append(Case("make check: see 'lint and types' above", "failed"))
+    cases += run_pytest("tests in real time", f"{tier} and not computes", 2 * CORES, real_time, arguments)
+    if tier != "quick":
+        for transport, prefixes in selection.REPEATED_ON.items():
+            repeated = [file for file in files if file.startswith(prefixes)]
+            title = f"tests over {transport}"
+            cases += run_pytest(title, tier, 2 * CORES, repeated, arguments, TEST_TRANSPORT=transport)
+    return cases
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__, allow_abbrev=False)
+    parser.add_argument("tier", choices=selection.TIERS)
+    parser.add_argument("paths", nargs="*", type=Path, help="folders or files below tests/ (default: all)")
+    parser.add_argument("--record", action="store_true", help="update tests/slow.txt from the measured CPU times")
+    options, arguments = parser.parse_known_args()
+    for path in options.paths:
+        if not files_of("extended", [path.resolve()]):
+            parser.error(f"{path} has no tests: name a folder or file below tests/, such as tests/state")
+    files = files_of(options.tier, [path.resolve() for path in options.paths] or [selection.TESTS])
+
+    began = time.monotonic()
+    os.chdir(ROOT)
+    cases = run_tier(options.tier, files, arguments)
+    is_whole = not options.paths and not arguments
+    if options.tier == "quick" and is_whole:
+        for name in selection.not_run(selection.quick_names(), {case.name for case in cases}):
+            cases.append(Case(f"{name} is selected, but does not exist, or has the marker `system`", "failed"))
+    if options.record:
+        durations.record({case.name: case.cpu_s for case in cases if case.cpu_s is not None})
+
+    print(f"\n== {time.monotonic() - began:.0f} s, and {durations.cpu_time_s():.0f} s of CPU time")
+    for case in cases:
+        if case.outcome == "failed":
+            print(f"FAILED {case.name}")
+    counts = Counter(case.outcome for case in cases)
+    print(f"{options.tier}: {counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped")
+    return 1 if counts["failed"] or (is_whole and not counts["passed"]) else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    sys.exit(main())

@@ -1,4 +1,9 @@
-"""Which tests ``make test`` runs: those of ``quick.toml``, and the first one of each promise in ``promises.toml``.
+"""Assigns each test to one of three tiers, which together are ``make test-all``.
+
+- ``quick`` is ``make test``: the tests of ``quick.toml``.
+- ``standard`` is the rest of CI: all tests that are not slow, those of ``standard.toml``, and the first of each promise
+  in ``promises.toml``.
+- ``extended`` has the other slow tests, the ablations, and most repetitions on further transports.
 
 A name is ``FILE::TEST`` or ``FILE::TEST[CASE]``, below ``tests/``. Without a case, it selects the test's first one
 that is not marked ``slow``, or else its first.
@@ -8,42 +13,80 @@ import tomllib
 from pathlib import Path
 
 TESTS = Path(__file__).parent
+TIERS = ("quick", "standard", "extended")
+COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
+
+# Nodes of one machine use Unix sockets, so these tests are repeated on each transport between machines.
+WHOLE_NODES = (
+    *(f"messaging/{folder}/" for folder in ("real", "rpc/real", "groups/real", "durable/real")),
+    *(f"state/real/test_{name}.py" for name in ("state", "state_faults", "strong_values")),
+    *(f"security/real/test_{name}.py" for name in ("policy", "sealed")),
+    "coordinator/real/",
+)
+IN_NAMESPACES = tuple(f"transport/real/test_{name}.py" for name in ("nat", "slow_links"))  # ZeroMQ is their default
+REPEATED_ON = {"zeromq": WHOLE_NODES, "tls": IN_NAMESPACES + WHOLE_NODES}
+
+# CI runs the tests of whole nodes on ZeroMQ. Only those of connections, ordering and large payloads run on all three.
+ON_EVERY_TRANSPORT = (
+    *(f"messaging/real/test_{name}.py" for name in ("messages", "payload_views", "priorities", "sessions_given_up")),
+    *(f"messaging/groups/real/test_{name}.py" for name in ("groups", "unicast")),
+)
 
 
 def read_table(name: str) -> dict:
     return tomllib.loads((TESTS / name).read_text(encoding="utf-8"))
 
 
-def selected_names() -> set[str]:
+def quick_names() -> set[str]:
     quick = read_table("quick.toml")
     names = {name for tests in quick["features"].values() for name in tests}
-    names |= {*quick["commands"].values(), *quick["routes"].values()}
-    for section in read_table("promises.toml").values():
-        names |= {tests[0] for tests in section.values()}
-    return names
+    return names | {*quick["commands"].values(), *quick["routes"].values()}
 
 
-def selected_files() -> list[str]:
-    return sorted({f"tests/{name.partition('::')[0]}" for name in selected_names()})
+def standard_names() -> set[str]:
+    """The tests that CI runs even if they are slow."""
+    promised = {tests[0] for section in read_table("promises.toml").values() for tests in section.values()}
+    return promised | {name for tests in read_table("standard.toml").values() for name in tests}
+
+
+def only_computes(path: Path) -> bool:
+    """Whether the folder of this test file says that its tests keep no deadline in real time."""
+    folders = set(path.relative_to(TESTS).parts) if path.is_relative_to(TESTS) else set()
+    return "real" not in folders and not COMPUTING.isdisjoint(folders)
+
+
+def name_of(item) -> str:
+    return item.nodeid.removeprefix("tests/")
 
 
 def select(items: list, names: set[str]) -> list:
     """Those of pytest's items that the names select. Call it when their markers are complete."""
     chosen = {}
     for item in sorted(items, key=lambda item: item.get_closest_marker("slow") is not None):
-        case = item.nodeid.removeprefix("tests/")
-        if item.get_closest_marker("system") is None:
-            for name in names & {case, case.partition("[")[0]}:
-                chosen.setdefault(name, item)
+        case = name_of(item)
+        for name in names & {case, case.partition("[")[0]}:
+            chosen.setdefault(name, item)
     return list(chosen.values())
 
 
+def tiers_of(items: list, transport: str | None) -> list[str]:
+    """The tier of each of pytest's items. ``transport`` is ``None`` unless the run is a repetition."""
+    chosen = {}
+    if transport is None:
+        chosen |= {name_of(item): "standard" for item in select(items, standard_names())}
+        portable = [item for item in items if item.get_closest_marker("system") is None]
+        chosen |= {name_of(item): "quick" for item in select(portable, quick_names())}
+    return [chosen.get(name_of(item)) or _tier_by_cost(item, transport) for item in items]
+
+
+def _tier_by_cost(item, transport: str | None) -> str:
+    if item.get_closest_marker("slow") or item.get_closest_marker("ablation"):
+        return "extended"
+    name = name_of(item)
+    runs_on_zeromq_too = transport == "tls" or (transport is None and name.startswith(WHOLE_NODES))
+    return "extended" if runs_on_zeromq_too and not name.startswith(ON_EVERY_TRANSPORT) else "standard"
+
+
 def not_run(names: set[str], cases: set[str]) -> list[str]:
-    """The names that match none of these cases, which are ``MODULE::TEST[CASE]`` as in a JUnit report."""
-    ran = cases | {case.partition("[")[0] for case in cases}
-
-    def in_report(name: str) -> str:
-        file, _, test = name.partition("::")
-        return f"tests.{file.removesuffix('.py').replace('/', '.')}::{test}"
-
-    return sorted(name for name in names if in_report(name) not in ran)
+    """The names that match none of these cases."""
+    return sorted(names - cases - {case.partition("[")[0] for case in cases})

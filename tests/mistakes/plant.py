@@ -18,6 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 COPIED = ("zmesh", "patterns", "tools", "tests", "perf", "examples", "docs", "deploy")
+NO_TESTS = 5  # pytest's exit code
 
 
 def mistakes():
@@ -39,13 +40,16 @@ def verdict(copy, mistake):
         return f"OUTDATED: with it, line {error.lineno} of {mistake['file']} is no Python"
     if "seed" in mistake:
         return verdict_of_seed(copy, mistake, path, planted)
-    command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", "not slow and not system"]
-    command += [f"tests/{test}" for test in mistake["tests"]]
-    done = run_with(copy, command, path, planted)
-    said = (done.stdout + done.stderr).decode(errors="replace")
-    if done.returncode == 1 and (failed := re.search(r"^(?:FAILED|ERROR) tests/(\S+::\S+)", said, re.MULTILINE)):
-        return f"caught by {failed[1]}"
-    return "MISSED" if done.returncode == 0 else f"NO VERDICT: {said[-500:]}"
+    tests = [f"tests/{test}" for test in mistake["tests"]]
+    for markers in ("not slow and not system", "slow and not system"):
+        command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", markers, *tests]
+        done = run_with(copy, command, path, planted)
+        said = (done.stdout + done.stderr).decode(errors="replace")
+        if done.returncode == 1 and (failed := re.search(r"^(?:FAILED|ERROR) tests/(\S+::\S+)", said, re.MULTILINE)):
+            return f"caught by {failed[1]}"
+        if done.returncode not in (0, NO_TESTS):
+            return f"NO VERDICT: {said[-500:]}"
+    return "MISSED"
 
 
 def verdict_of_seed(copy, mistake, path, planted):

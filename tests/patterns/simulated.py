@@ -19,7 +19,7 @@ from zmesh.testing import Host, Process
 
 
 def seeds(count: int, quick: int) -> list[Any]:
-    """The first seeds, of which ``make test`` runs ``quick``."""
+    """The first seeds, of which all but ``quick`` are marked ``slow``."""
     return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
 
 

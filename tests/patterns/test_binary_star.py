@@ -403,6 +403,7 @@ class StartsFromZero(BinaryStarMachine):
         super().__init__(**settings | {"started_at_ms": 0})
 
 
+@pytest.mark.ablation
 @pytest.mark.computes
 @pytest.mark.slow
 @pytest.mark.parametrize(

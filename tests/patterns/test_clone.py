@@ -696,6 +696,7 @@ class StaysWithOne(CloneClientMachine):
         super().__init__(1, *arguments, **settings)
 
 
+@pytest.mark.ablation
 @pytest.mark.computes
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -481,6 +481,7 @@ class StaysWithTheOldRun(NumberedSubscriberMachine):
         return super().receive(now, socket, [frames[0], same, *frames[2:]])
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize("machine", [NeverAsksForMore, StaysWithTheOldRun])
 def test_the_simulation_notices_when_a_rule_is_missing(machine: type[NumberedSubscriberMachine]) -> None:
     def fails(seed: int) -> bool:

@@ -277,6 +277,7 @@ def _failure(machine: type[LazyPirateMachine], seed: int) -> str:
     return run_trial(draw_scenario(Asking.settings, seed), subject).failure
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(("machine", "complaint"), [(TakesAnyAnswer, "was answered"), (AsksOnce, "it gets no answers")])
 def test_the_simulation_notices_when_a_rule_is_missing(machine: type[LazyPirateMachine], complaint: str) -> None:
     assert any(complaint in _failure(machine, seed) for seed in range(SEEDS))

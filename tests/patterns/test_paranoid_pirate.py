@@ -415,6 +415,7 @@ def _failure(seed: int, **parts: Any) -> str:
     return run_trial(draw_scenario(QueueSubject.settings, seed), type("Ablated", (QueueSubject,), parts)).failure
 
 
+@pytest.mark.ablation
 @pytest.mark.computes
 @pytest.mark.parametrize(
     ("part", "complaint"),

@@ -219,6 +219,7 @@ class JudgesAtOnce(SnailSubscriberMachine):
         return [DeliverItem(news._replace(clock=copy.copy(news.clock))) for news in delivered]
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize("machine", [NeverDies, TrustsClocks, JudgesAtOnce])
 def test_the_simulation_notices_when_a_rule_is_missing(machine: type[SnailSubscriberMachine]) -> None:
     acting = type("AblatedActing", (Acting,), {"machine_class": machine})

@@ -311,6 +311,7 @@ def _failures(**parts: type[PatternProcess]) -> list[str]:
     return []
 
 
+@pytest.mark.ablation
 @pytest.mark.computes
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "complaint"), [(AsksOnce, "gets nothing"), (TakesAnyChunk, "not the right ones")])

@@ -8,7 +8,7 @@ import pytest
 
 from tests.covering import covering_tests
 
-pytestmark = [pytest.mark.computes, pytest.mark.system]  # `make test-rest` installs Cosmic Ray
+pytestmark = [pytest.mark.computes, pytest.mark.system]  # `make test-all` installs Cosmic Ray
 
 ROOT = Path(__file__).parents[2]
 SOURCE = "zmesh/base/backoff.py"

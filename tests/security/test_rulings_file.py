@@ -432,6 +432,7 @@ def test_a_damaged_file_of_rulings_is_named(machines: Machines) -> None:
         machines.desk.open_rulings()
 
 
+@pytest.mark.ablation
 def test_without_rulings_a_stolen_machine_is_accepted_for_a_year(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

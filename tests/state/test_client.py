@@ -51,6 +51,7 @@ def test_a_member_that_was_just_lost_is_not_asked_although_others_name_it_as_lea
     assert "a" not in asked[1:]
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize("rule", ["DOUBTED_S", "LISTED_S"])
 def test_without_either_rule_the_command_waits_for_the_dead(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, rule, 0.0)

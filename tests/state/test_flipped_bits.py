@@ -142,6 +142,7 @@ def test_every_shard_that_a_damaged_row_may_belong_to_is_dropped(
     assert [shard for shard in found if found[shard].items] == [shard for shard in (4, 5, 9) if shard not in dropped]
 
 
+@pytest.mark.ablation
 def test_without_minding_where_a_row_was_a_shard_is_served_that_lacks_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

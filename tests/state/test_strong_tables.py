@@ -236,6 +236,7 @@ def test_damage_is_no_basis_of_a_new_group(tmp_path: Path) -> None:
     assert [type(error) for error in told.errors] == [JournalError]
 
 
+@pytest.mark.ablation
 def test_without_the_mark_a_vote_is_given_a_second_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file that replaces a lost one knows no vote: stored in it, a second one of that term would be sent."""
     told = Told()

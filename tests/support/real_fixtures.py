@@ -22,7 +22,7 @@ def home(tmp_path: Path) -> Path:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """A test with the argument ``loop`` runs on each event loop. Its name decides which of them is left to test-all."""
+    """A test with the argument ``loop`` runs on each event loop. Its name decides which of them is marked slow."""
     if "loop" in metafunc.fixturenames:
         quick = list(LOOPS)[zlib.crc32(metafunc.function.__name__.encode()) % len(LOOPS)]
         metafunc.parametrize(

@@ -55,7 +55,7 @@ DEFAULT_TIMES = {
 
 
 def slow(*cases: object) -> list[Any]:
-    """These cases of a parametrised test, for ``make test-all``."""
+    """These cases of a parametrised test, for ``make test-extended``."""
     return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow) for case in cases]
 
 

@@ -83,6 +83,7 @@ def test_no_context_covers_an_item_that_could_not_be_stored(tmp_path: Path) -> N
     assert weak_store(tmp_path / "j") == (b"", [], 2)
 
 
+@pytest.mark.ablation
 @pytest.mark.usefixtures("unchained")
 def test_without_the_chain_one_does(tmp_path: Path) -> None:
     assert weak_store(tmp_path / "j") == (b"saw 1 and 2", ["2"], 1)
@@ -108,6 +109,7 @@ def test_no_entry_stands_behind_others_than_its_leader_had(tmp_path: Path) -> No
     assert strong_store(tmp_path / "j") == [1, 1, 1, 1, 1, 1]
 
 
+@pytest.mark.ablation
 @pytest.mark.usefixtures("unchained")
 def test_without_the_chain_it_would(tmp_path: Path) -> None:
     assert strong_store(tmp_path / "j") == [1, 1, 1, 1, 3]

@@ -129,6 +129,7 @@ def test_with_checksums_a_flipped_payload_is_not_served(tmp_path: Path) -> None:
     assert _payload_after_a_flip(tmp_path / "j") == []
 
 
+@pytest.mark.ablation
 def test_without_checksums_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "crc32", lambda data: 0)
     (served,) = _payload_after_a_flip(tmp_path / "j")

@@ -274,6 +274,7 @@ def test_a_second_journal_in_this_process_is_refused(tmp_path: Path) -> None:
         assert "in use" in other_process(tmp_path / "j")  # and the attempt has not lost the lock
 
 
+@pytest.mark.ablation
 def test_without_the_lock_a_second_process_gets_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = tuple(each.replace("EXCLUSIVE", "NORMAL") for each in files.SETTINGS)
     monkeypatch.setattr(files, "SETTINGS", settings)
@@ -372,6 +373,7 @@ def test_a_deletion_goes_with_what_is_stored_next(tmp_path: Path, monkeypatch: p
     assert commits_for(tmp_path / "j", 20) == 20
 
 
+@pytest.mark.ablation
 def test_without_waiting_it_takes_a_commit_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "IDLE_S", -1.0)
     assert commits_for(tmp_path / "j", 20) > 30

@@ -114,6 +114,7 @@ def test_nobody_is_notified_before_the_fsync(tmp_path: Path) -> None:
     assert _told_without_a_sync(_events_of(tmp_path, ONE_BY_ONE)) == 0
 
 
+@pytest.mark.ablation
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
 def test_without_synchronous_full_they_would_be(tmp_path: Path) -> None:
     careless = "journal.run(lambda connection: None)\njournal.connection.execute('PRAGMA synchronous = OFF')\noutbox = "

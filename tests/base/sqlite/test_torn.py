@@ -178,6 +178,7 @@ def test_a_log_without_its_file_is_set_aside(tmp_path: Path, logged: tuple[bytes
     assert (tmp_path / "j.corrupt-1-wal").read_bytes() == logged[1]
 
 
+@pytest.mark.ablation
 def test_without_that_rule_the_new_file_has_what_the_old_log_says(
     tmp_path: Path, logged: tuple[bytes, bytes, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

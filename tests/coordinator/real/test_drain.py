@@ -72,6 +72,7 @@ async def test_a_node_in_maintenance_gets_no_work_by_capability_and_all_else(hom
             await all_work(asker)
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_rule_a_node_in_maintenance_is_given_work(home: Path) -> None:
     """The ablation of the rule that the test above is about: its check does not hold then."""

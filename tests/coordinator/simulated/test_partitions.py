@@ -211,6 +211,7 @@ def test_halves_that_have_forgotten_each_other_find_each_other(monkeypatch: pyte
     assert whole_again_after_s(monkeypatch) < 2 * SAVE_INTERVAL_S
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_cached_addresses_the_halves_never_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_cache, "MAX_REMEMBERED", 0)

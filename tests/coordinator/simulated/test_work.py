@@ -159,6 +159,7 @@ async def unguarded(work: Awaitable[None], _term: Lock) -> None:
     await work
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize("offer", [offer_singleton, offer_agent])
 @pytest.mark.parametrize("rule", ["a lease is not trusted for long", "each step needs it", "the next one waits"])

@@ -372,6 +372,7 @@ def test_refused_messages_push_out_no_other_dead_letters(tmp_path: Path) -> None
     assert [letter.letter for letter in listed.values[0]] == [1, 2, 3, 4]
 
 
+@pytest.mark.ablation
 def test_without_the_limit_none_goes(tmp_path: Path) -> None:
     assert dropped(tmp_path / "j", 1000) == ([1, 2, 3, 4, 5, 6, 7, 8], {})
 
@@ -420,6 +421,7 @@ def test_nothing_is_stored_behind_what_could_not_be(tmp_path: Path) -> None:
     assert stored_after_a_failure(tmp_path / "j") == (0, 2)
 
 
+@pytest.mark.ablation
 def test_without_the_rule_the_second_is_stored_and_the_first_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ async def test_what_has_something_left_of_its_ttl_arrives_after_a_reconnect(home
     assert await held_for_a_reconnect(home, 60_000, 0.05) == ([b"before", b"brief", b"patient"], [])
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_age_of_frames_it_does(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(InboundSession, "is_in_time", lambda *arguments: True)
@@ -153,6 +154,7 @@ async def test_what_expires_while_the_handler_has_those_before_is_not_handed_to_
     assert lost == [(LossCause.EXPIRED, 1)] * (10 - len(got))
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_a_check_before_each_handler_it_would_be(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -177,6 +177,7 @@ async def test_neither_many_slow_agents_nor_large_messages_use_up_the_credit_of_
                 task.cancel()
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,6 +186,7 @@ async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatc
     assert not await others_are_served(home)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_buffering_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,6 +86,7 @@ async def test_with_a_full_link_an_urgent_message_overtakes_thousands_that_wait_
     assert await urgent_arrives_first(home, PATIENCE_S)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_reserve_it_waits_for_credit_as_well(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

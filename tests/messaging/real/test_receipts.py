@@ -223,6 +223,7 @@ async def test_a_loss_that_was_driven_out_of_the_loss_log_is_not_taken_for_handl
         assert causes == ["forgotten", "forgotten", "handler_error", "handler_error"]
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_handled(
     home: Path, monkeypatch: pytest.MonkeyPatch
@@ -237,6 +238,7 @@ async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_hand
         gate.may_go.set()
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_a_check_of_what_handlers_have_had_nobody_is_told(
     home: Path, monkeypatch: pytest.MonkeyPatch

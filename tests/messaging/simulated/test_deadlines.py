@@ -154,6 +154,7 @@ async def test_a_handler_that_is_at_work_is_waited_for(mesh: SimulatedMesh) -> N
     assert answer.payload == b"done"
 
 
+@pytest.mark.ablation
 @simulated
 async def test_without_the_word_that_there_is_work_it_is_not_waited_for(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch

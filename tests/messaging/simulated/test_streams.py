@@ -82,6 +82,7 @@ def test_each_item_comes_once_and_in_order_whoever_is_killed() -> None:
         assert last == list(range(len(last)))
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_the_offset_items_would_come_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamSink, "offset", property(lambda self: 0, lambda self, value: None), raising=False)

@@ -209,6 +209,7 @@ def test_a_silent_client_is_reported_if_no_node_was_at_its_address(
     assert [incident.source for incident in a.incidents()] == ["127.0.0.9"]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_the_list_of_admitted_addresses_members_would_be_reported(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch

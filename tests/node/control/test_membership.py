@@ -167,6 +167,7 @@ def eager_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PeerRoutes, "find_if_cheap", lambda routes, contact: routes.find(contact, is_member=True))
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_the_rule_every_node_finds_routes_to_all(eager_routes: None, wide_from_the_start: list[Node]) -> None:
     nodes = wide_from_the_start[:12]

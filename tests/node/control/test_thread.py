@@ -463,6 +463,7 @@ def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[
     assert set(b.kinds("a")) <= {"joined", "changed"}
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_a_route_key_of_its_own_a_copy_replaces_the_node(
     three: tuple[Node, Node, Node], monkeypatch: pytest.MonkeyPatch

@@ -110,6 +110,7 @@ async def test_an_unhealthy_agent_gets_no_work_until_it_is_healthy_again(home: P
         assert patient.most_at_once == 1
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_rule_an_unhealthy_agent_is_given_work(home: Path) -> None:
     """The ablation of the rule that the test above is about: its check does not hold then."""

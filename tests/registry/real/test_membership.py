@@ -504,6 +504,7 @@ async def test_a_refusal_is_not_reported_as_silence(home: Path, monkeypatch: pyt
         assert "nobody_answered" not in await told_by_one_that_is_turned_away(mesh, home)
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_rule_a_refusal_is_reported_as_silence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 0.01)

@@ -137,6 +137,7 @@ async def test_a_node_that_has_left_finds_the_mesh_again_by_its_peer_cache(home:
             assert not inspect_node(b).incidents
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_peer_cache_a_node_is_alone_and_reports_it(

@@ -134,6 +134,7 @@ def beside(mesh: WideMesh, node: zmesh.AgentNetwork) -> list[str]:
     return sorted({ring[at - 1][1], ring[(at + 1) % len(ring)][1]})
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
@@ -217,6 +218,7 @@ async def test_only_members_of_a_group_hear_the_publishers(home: Path, loop: str
         assert mesh.ears[1].heard == [b"first"]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop

@@ -288,6 +288,7 @@ def test_inviting_and_redeeming_in_different_processes_loses_nothing(founder: Ke
 # -- what each check is worth: without it, the bad thing gets through ------------------------------------------------
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("check", "now_ms"), [("check_unused", NOW), ("check_unexpired", NOW + 2 * HOUR_MS), ("check_proof", NOW)]
 )
@@ -306,6 +307,7 @@ def test_without_the_check_a_bad_request_is_accepted(
     assert lab.enrol(request, now_ms).sealed
 
 
+@pytest.mark.ablation
 def test_without_the_names_owner_an_invitation_takes_a_members_name(
     founder: Keystore, lab: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -327,6 +329,7 @@ def test_waiting_for_another_process_ends_with_an_error(founder: Keystore, tmp_p
         pytest.fail("two processes were in the ledger at once")
 
 
+@pytest.mark.ablation
 def test_without_the_lock_an_invitation_is_redeemed_twice(
     lab: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -234,6 +234,7 @@ def test_the_cache_of_chains_is_bounded() -> None:
 # -- without each check a bad certificate is accepted ----------------------------------------------------------------
 
 
+@pytest.mark.ablation
 def test_without_the_signature_check_a_changed_key_gets_through(
     desk: Identity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +247,7 @@ def test_without_the_signature_check_a_changed_key_gets_through(
     assert verifier_of(desk).verify(forged, NOW, thief.curve_public).name == "desk"
 
 
+@pytest.mark.ablation
 def test_without_the_key_check_a_stolen_certificate_gets_through(
     desk: Identity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -255,6 +257,7 @@ def test_without_the_key_check_a_stolen_certificate_gets_through(
     assert verifier_of(desk).verify(desk.certificate, NOW, thief.curve_public).name == "desk"
 
 
+@pytest.mark.ablation
 def test_without_the_expiry_check_an_old_certificate_gets_through(
     desk: Identity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +266,7 @@ def test_without_the_expiry_check_an_old_certificate_gets_through(
     assert verifier_of(desk).verify(desk.certificate, NOW + 2 * YEAR_MS).name == "desk"
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("rule", "changes"),
     [

@@ -238,6 +238,7 @@ def test_names_are_the_same_here_and_in_the_configuration() -> None:
 
 
 # Each rule switched off lets through exactly what it is there to stop: the tests above exercise it and nothing else.
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("rule", "links", "now_ms"),
     [

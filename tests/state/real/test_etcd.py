@@ -208,6 +208,7 @@ async def test_a_transaction_whose_answer_was_lost_has_happened_once(
         assert (taken.succeeded, taken.answers, losing.lost) == (False, (1,), 2)
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_its_guard_it_happens_twice(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation of the test above."""

@@ -152,6 +152,7 @@ def answer_alone(self: PendingRequests, readable: Callable[[bool], None]) -> Non
     asyncio.get_running_loop().call_soon(readable, True)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_without_any_of_its_rules_a_lock_has_two(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,6 +203,7 @@ def test_a_read_sees_what_was_acknowledged_before() -> None:
     assert all(int(value or 0) >= int(before or 0) for value, before in reads())
 
 
+@pytest.mark.ablation
 def test_without_asking_the_voters_a_leader_that_was_replaced_reads_old_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PendingRequests, "read", answer_alone)
     assert any(int(value or 0) < int(before or 0) for value, before in reads())
@@ -551,6 +553,7 @@ def test_a_watcher_hears_of_a_large_value_before_the_next_one() -> None:
     assert sizes_watched() == [2, 400_000, 1]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_an_order_it_never_hears_of_the_large_one(monkeypatch: pytest.MonkeyPatch) -> None:
     send = Channel.send

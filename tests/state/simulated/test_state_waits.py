@@ -65,6 +65,7 @@ async def test_a_client_learns_of_a_minority_before_its_timeout(mesh: SimulatedM
         assert await value.get() == b"3"
 
 
+@pytest.mark.ablation
 @simulated
 async def test_without_successors_the_only_vote_leaves_with_its_node(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
@@ -126,6 +127,7 @@ async def test_a_client_waits_for_no_replica_that_has_left(mesh: SimulatedMesh) 
     assert await read_as_a_client(mesh) == 0
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @simulated
 async def test_without_checking_which_nodes_are_up_it_does(
@@ -188,6 +190,7 @@ async def test_a_watched_copy_stays_and_a_new_copy_is_not_read_as_empty(mesh: Si
     assert await _seen_after_a_drop(mesh) == (1, 1)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @simulated
 async def test_without_a_wait_a_new_copy_is_read_as_empty(mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch) -> None:

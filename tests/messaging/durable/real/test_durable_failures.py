@@ -225,6 +225,7 @@ async def test_a_dead_letter_that_could_not_be_written_is_written_before_what_fo
     assert await _letters_after_a_failure(home, monkeypatch) == [len(b"bad")]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_that_order_the_message_is_gone(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -258,6 +259,7 @@ async def test_a_journal_in_use_at_the_start_is_opened_once_it_is_free(home: Pat
     await _restart_while_the_journal_is_in_use(home, Handler())
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_trying_again_its_messages_wait(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -318,6 +320,7 @@ async def test_messages_that_wait_at_the_sender_survive_it(home: Path) -> None:
         assert [message.payload for message in found] == [b"%d" % number + bytes(SIZE) for number in range(COUNT)]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_that_rule_the_inbox_grows(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

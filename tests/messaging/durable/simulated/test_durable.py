@@ -74,6 +74,7 @@ def test_what_was_stored_is_done_whatever_fails() -> None:
     assert any("simulated disk" in str(error) for work in works for error in work.errors)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_syncs_a_power_off_loses_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskFile, "sync", lambda file: None)

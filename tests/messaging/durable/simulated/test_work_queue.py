@@ -150,6 +150,7 @@ def test_members_that_are_away_get_their_copies_when_they_are_back() -> None:
     assert set(work.done.values()) == {1}
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 def test_without_the_members_in_the_journal_they_would_be_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemberTable, "store", lambda *_: None)

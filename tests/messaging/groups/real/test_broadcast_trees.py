@@ -129,6 +129,7 @@ async def test_a_relay_cannot_speak_in_anothers_name(home: Path) -> None:
         assert ear.heard == [b"the truth"]
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop

@@ -252,6 +252,7 @@ async def test_messages_of_a_killed_member_go_to_another(home: Path) -> None:
             assert a.statistics().queued_moved == 10
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_rule_it_is_lost(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Who does not give it to another is noticed."""

@@ -104,6 +104,7 @@ async def test_nothing_is_missed_from_the_first_message_of_a_name_on(home: Path)
         assert sum(node.statistics().lost_topic_gap for node in nodes) == 0
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_direct_way_the_first_message_takes_a_reminder(
     home: Path, monkeypatch: pytest.MonkeyPatch
@@ -260,6 +261,7 @@ async def test_if_names_stayed_there_would_soon_be_no_new_ones(home: Path, monke
     assert await refused_of_ten_groups(home, monkeypatch) == 7
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("owner", "name", "ablated"),
     [
@@ -312,6 +314,7 @@ async def test_a_late_control_message_of_having_left_is_set_right(home: Path) ->
     assert await hears_after_a_late_unsubscribe(home)
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_control_message_on_a_new_connection_it_is_not(
     home: Path, monkeypatch: pytest.MonkeyPatch

@@ -195,6 +195,7 @@ async def test_a_slow_agent_is_told_exactly_what_it_missed(mesh: SimulatedMesh, 
     assert [i.source for i in incidents if i.kind == "lagging_subscriber"] == ["b"]
 
 
+@pytest.mark.ablation
 @simulated
 async def test_without_the_callback_only_the_counter_knows(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch

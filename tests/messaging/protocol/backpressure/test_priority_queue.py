@@ -111,6 +111,7 @@ def test_who_comes_back_is_where_its_ticket_says(tickets: list[int]) -> None:
     assert [queue.take().ticket for _ in tickets] == sorted(tickets)
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(("rule", "loser"), [(_without_shares, 0), (_without_priorities, 3)])
 def test_without_a_rule_somebody_starves(
     monkeypatch: pytest.MonkeyPatch, rule: Callable[[PriorityQueue[int]], int], loser: int

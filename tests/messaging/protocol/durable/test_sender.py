@@ -194,6 +194,7 @@ def test_higher_priorities_go_first_and_lower_ones_have_their_share() -> None:
     assert by_priority[0] == pytest.approx(by_priority[1], rel=0.2)
 
 
+@pytest.mark.ablation
 def test_without_a_share_the_lower_ones_starve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.messaging.protocol.durable.LOW_PRIORITY_EVERY", 1 << 60)
     machine = waiting_for_b([(1, 0), (1, 2)], 20_000, 1000)

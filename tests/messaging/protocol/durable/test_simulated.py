@@ -154,6 +154,7 @@ LOST = f"{UNENDED}|and not stored"
 AGAIN = "impossible_kept"  # a number was given twice: the receiver has more of the sequence than its sender knows
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "receiver", "fault", "complaint"),

@@ -133,6 +133,7 @@ class HoldsForEver(Plumtree):
     hold_class = Hoarder
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "complaint"),
@@ -195,5 +196,6 @@ def test_once_a_tree_has_grown_nobody_gets_a_second_copy() -> None:
     assert copies(Plumtree)[1] == 0
 
 
+@pytest.mark.ablation
 def test_without_prune_everybody_gets_copies_for_ever() -> None:
     assert copies(NoPrune)[1] > 45 * 11

@@ -199,6 +199,7 @@ ANSWERED_AT_ONCE = [
 ]
 
 
+@pytest.mark.ablation
 def test_ablation_without_the_rule_of_newborns_an_answer_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(ANSWERED_AT_ONCE, restarts=True)[0].lost_answers == 0
 
@@ -211,6 +212,7 @@ def test_ablation_without_the_rule_of_newborns_an_answer_is_lost(monkeypatch: py
     assert run(ANSWERED_AT_ONCE, restarts=True)[0].lost_answers > 0
 
 
+@pytest.mark.ablation
 def test_ablation_without_reset_a_restarted_peer_is_never_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver's predecessor had records; without the rule its peer would continue at a number nobody expects."""
     steps = [("say", 1), ("deliver", 1), ("send", 0), ("deliver", 0), ("say", 1), ("deliver", 1), ("restart", 1)]

@@ -81,6 +81,7 @@ def _process(
     return type("AblatedProcess", (DeliveryProcess,), {"send_session": send, "receive_session": receive})
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("process", "complaint"),

@@ -279,6 +279,7 @@ PUBLISH = [("publish", key) for key in "abcabc"]
 ASKED = [("ask", False), ("answer", (0, True))]
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("replay", "steps", "complaint"),
     [

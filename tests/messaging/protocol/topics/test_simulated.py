@@ -127,6 +127,7 @@ class BeginsAtAnyFrame(TopicSubscriber[Published]):
         return super().receive(now, first, count, size, frame)
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("publisher", "subscriber", "complaint"),

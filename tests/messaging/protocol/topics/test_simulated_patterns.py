@@ -90,6 +90,7 @@ class ForgetsTheLagging(TopicPublisher):
         return tuple(e for e in effects if isinstance(e, SubscriberLagging) or e.node_id not in lagging)
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("machine", "complaint"),
     [

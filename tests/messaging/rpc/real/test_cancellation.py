@@ -248,6 +248,7 @@ async def test_what_a_handler_asks_has_what_is_left_of_its_deadline(
     assert 0 < left <= asked * (17 / 16) ** 2
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_rule_it_has_its_own(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,6 +300,7 @@ async def test_a_generator_has_the_deadline_of_its_requester(home: Path) -> None
 # -- each rule, taken away --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_cancellation_the_handler_continues(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RunningHandlers, "deliver", lambda *_: 0)  # first: nodes register it when they start

@@ -80,6 +80,7 @@ async def test_a_request_that_is_not_idempotent_is_given_to_nobody_else(home: Pa
     assert runs == 0
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_rule_it_would_be_given_to_another(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -354,6 +354,7 @@ def breaker(network: zmesh.AgentNetwork, agent_id: int = FIRST) -> str:
     return next(route.breaker for route in network.routes() if route.agent_id == agent_id)
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_the_rule_an_agent_that_fails_is_given_work(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     never: Callable[..., bool] = lambda self, *_, **__: False  # noqa: E731  # one word for one thing

@@ -94,6 +94,7 @@ async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
         await until(lambda: node_b(a).status is NodeStatus.INACTIVE, "b is suspected when it says nothing at all")
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_signs_it_would_be_suspected(home: Path) -> None:

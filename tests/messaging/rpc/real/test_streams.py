@@ -227,6 +227,7 @@ async def test_what_waits_to_be_taken_is_bounded_in_bytes(home: Path) -> None:
     assert first <= 8
 
 
+@pytest.mark.ablation
 @in_loop
 async def test_without_credit_a_producer_continues_and_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamSource, "may_send", True)
@@ -408,6 +409,7 @@ async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> No
             assert str(lost.value).endswith(f"; items received: {came}")
 
 
+@pytest.mark.ablation
 @pytest.mark.slow
 @in_loop
 async def test_without_the_offset_items_come_twice(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

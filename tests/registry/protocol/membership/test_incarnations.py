@@ -246,6 +246,7 @@ class Unrepaired(LosingSubject):
     machine_class = StaysAsItIs
 
 
+@pytest.mark.ablation
 def test_without_new_incarnations_they_do_not_agree() -> None:
     scenarios = (draw_scenario(Unrepaired.settings, seed) for seed in range(15))
     assert any(run_trial(scenario, Unrepaired).failure for scenario in scenarios)
@@ -302,6 +303,7 @@ class BelievesAll(Membership):
     state_type = _BelievesAll
 
 
+@pytest.mark.ablation
 def test_without_proofs_a_liar_would_make_a_member_bump_its_incarnation() -> None:
     assert _told(_machine(2, BelievesAll), Removal("n0", 11, 0, ())) == [11]
 

@@ -499,6 +499,7 @@ def test_a_received_small_view_is_forwarded_only_along_the_rings() -> None:
     assert "n1" not in passed_on
 
 
+@pytest.mark.ablation
 def test_without_the_rule_everyone_would_forward_to_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation: 32 times 31 messages for each of the first views of a burst of joins."""
     monkeypatch.setattr(View, "ring_neighbours", View.neighbours)
@@ -518,6 +519,7 @@ def test_the_admitting_node_fetches_a_newcomers_record_before_a_view_has_it() ->
     assert told_records(pair.tell(newcomer)) == [("joiner", NEW)]
 
 
+@pytest.mark.ablation
 def test_without_the_rule_it_is_fetched_when_everybody_asks_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation."""
     monkeypatch.setattr(RecordStore, "expect", lambda self, alive, source: None)

@@ -49,6 +49,7 @@ def test_a_statement_that_is_larger_than_any_should_be_is_read_and_not_remembere
     assert remembered() == 0
 
 
+@pytest.mark.ablation
 def test_without_the_limit_a_member_could_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation."""
     monkeypatch.setattr(control, "MAX_REMEMBERED_BYTES", 1 << 30)

@@ -39,6 +39,7 @@ def test_a_node_that_knew_the_epoch_first_is_reported_again_when_it_begins_here(
     assert said_when_the_epoch_begins() == [Synchronised(NUMBER, "a", 2)]
 
 
+@pytest.mark.ablation
 def test_without_that_it_never_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AntiEntropy, "report_again", lambda machine: None)
     assert said_when_the_epoch_begins() == []
@@ -158,6 +159,7 @@ def test_replica_ids_survive_when_replicas_restart_one_after_another() -> None:
     assert names_after_restarts() <= len(HOLDERS)
 
 
+@pytest.mark.ablation
 def test_without_sharing_each_restart_leaves_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AntiEntropy, "share_replica_ids", lambda machine, copy, node: None)
     assert names_after_restarts() == 20
@@ -237,6 +239,7 @@ def test_a_node_that_continues_as_a_replica_has_all_its_writes() -> None:
     assert second_value_is_kept(Mesh(HOLDERS, only(NUMBER, *HOLDERS)))
 
 
+@pytest.mark.ablation
 def test_without_that_a_value_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CausalContext, "ends_with", lambda context, dot: True)
     assert not second_value_is_kept(Mesh(HOLDERS, only(NUMBER, *HOLDERS)))

@@ -115,6 +115,7 @@ def test_a_snapshot_does_not_see_what_is_applied_after_it(log: list[Command], la
     assert list(frozen.pieces()) == before
 
 
+@pytest.mark.ablation
 def test_without_an_order_replicas_end_leases_in_different_ways(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys of a lease are attached in another order after a snapshot: the events of its end must not follow it."""
     log: list[Command] = [

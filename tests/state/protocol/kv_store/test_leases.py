@@ -163,6 +163,7 @@ def test_each_duty_is_needed(rules: Rules) -> None:
     assert ends_early(rules)
 
 
+@pytest.mark.ablation
 def test_without_grace_a_fast_clock_ends_leases_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.state.protocol.kv_store.GRACE", 1.0)
     assert ends_early(Rules())

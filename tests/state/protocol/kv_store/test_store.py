@@ -178,6 +178,7 @@ def test_a_command_that_comes_again_has_one_effect_and_one_answer(log: Log) -> N
     assert version(log) == 2
 
 
+@pytest.mark.ablation
 def test_without_what_was_answered_it_has_its_effect_twice(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lease, "answer_to", lambda self, call: None)
     log(GrantLease(1))
@@ -195,6 +196,7 @@ def test_what_the_client_has_the_answer_to_is_forgotten_and_never_done_again(log
     assert version(log) == 99
 
 
+@pytest.mark.ablation
 def test_without_a_mark_of_what_is_forgotten_it_is_done_again(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(lease: Lease, call: SessionCommand) -> Result | None:
         lease.forget_answers(call.answered)

@@ -48,6 +48,7 @@ def forget_the_writes_under_way(self: DiskState, first: int) -> None:
     self.written = min(self.written, first - 1)
 
 
+@pytest.mark.ablation
 @pytest.mark.parametrize(
     ("where", "name", "instead", "test"),
     [
