@@ -11,19 +11,26 @@ import hashlib
 import re
 import uuid
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from itertools import chain, islice
 from typing import Any, Final
 
 from zmesh.functions.encoding import Mismatch
 from zmesh.functions.values.recording.canonical import canonical, defaults_of
+from zmesh.functions.values.recording.contents import SCALARS, ObjectKind, kind_of
 from zmesh.functions.values.wire import fields_of
 
 # This checksum stands for a value that cannot be compared. It agrees with every other checksum.
 WILDCARD: Final = 0
 # Only the start of a longer string counts, because searching for the patterns blocks the event loop.
 MAX_TEXT_CHARS: Final = 32_768
+# ``abridged`` keeps a value that has at most this many parts, and this many bytes or characters in them.
+MAX_WHOLE_PARTS: Final = 2000
+MAX_WHOLE_BYTES: Final = 256 * 1024
+# Of a larger value, it keeps this many parts, and this many items from each end of a string or an array.
+EXCERPT_LENGTH: Final = 100
 
 _MONTH: Final = r"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]*\.?"
 _DAY: Final = r"\d\d?(?:st|nd|rd|th)?"
@@ -62,6 +69,44 @@ def plain_checksum(key: int | str, value: object) -> int:
         return int.from_bytes(hashlib.blake2b(canonical((key, _plain(value))), digest_size=8).digest())
     except (Mismatch, RecursionError):
         return WILDCARD
+
+
+def abridged(value: object) -> object:
+    """Return a small value unchanged, and an excerpt of a large one. The cost does not depend on the value's size."""
+    try:
+        parts = list(islice(_walk(value), MAX_WHOLE_PARTS + 1))
+    except RecursionError:
+        return value
+    if len(parts) <= MAX_WHOLE_PARTS and sum(map(_count_bytes, parts)) <= MAX_WHOLE_BYTES:
+        return value
+    return [_excerpt(part) for part in parts[:EXCERPT_LENGTH]]
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    yield value
+    parts: Iterable[Any] = ()
+    if isinstance(value, Mapping):
+        parts = chain.from_iterable(value.items())
+    elif isinstance(value, list | tuple | deque | range | AbstractSet | ValuesView):
+        parts = value
+    elif type(value) not in SCALARS:
+        parts = (fields_of(value) or {}).values()
+    for part in parts:
+        yield from _walk(part)
+
+
+def _count_bytes(part: Any) -> int:
+    if isinstance(part, str | bytes | bytearray):
+        return len(part)
+    return int(part.nbytes) if kind_of(part) is ObjectKind.BUFFER else 0
+
+
+def _excerpt(part: Any) -> object:
+    if isinstance(part, str | bytes | bytearray):
+        return len(part), part[:EXCERPT_LENGTH], part[-EXCERPT_LENGTH:]
+    if kind_of(part) is ObjectKind.BUFFER and not isinstance(part, memoryview):
+        return part.shape, part.flat[:EXCERPT_LENGTH], part.flat[-EXCERPT_LENGTH:]
+    return part if type(part) in SCALARS else type(part).__name__
 
 
 def agree(checksums: Sequence[int], others: Sequence[int]) -> bool:

@@ -20,8 +20,10 @@ from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
-from zmesh.functions.plain_values import WILDCARD, is_volatile_name, plain_checksum
+from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
+from zmesh.functions.plain_values import WILDCARD, abridged, is_volatile_name, plain_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
+from zmesh.functions.values.mismatch import warn_once
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
 from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
 from zmesh.functions.values.wire import write_in_utc
@@ -125,6 +127,8 @@ class Step:
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
         self.id = step_id
+        # The arguments do not identify a step whose id the user has chosen, so it reads only a part of large ones.
+        self._has_chosen_id = step_id is not None and not is_wrapped
         # A recorded call can be this call only if their first checksums agree. This is the number of those checksums.
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
@@ -217,7 +221,8 @@ class Step:
                 values += [cell.cell_contents for cell in function.__closure__ or ()]
             named = [(f"*{number}", value) for number, value in enumerate(values)]
         data = []
-        for name, value in named:
+        for name, argument in named:
+            value = abridged(argument) if self._has_chosen_id else argument
             with suppress(Mismatch):
                 data.append((name, value, canonical(value)))
         return data
@@ -250,6 +255,22 @@ class Step:
         }
         return {key: mutable[key] for key in sorted(mutable, key=str)}
 
+    def checkpoint(self) -> ContentsCheckpoint:
+        """Save the contents of the arguments, as far as they are tracked. Warn once about an argument that is not."""
+        arguments = self.mutable_arguments()
+        saved: set[int] = set()
+        for key, argument in arguments.items():
+            tracked = TrackedArgument(argument)
+            saved.update(id(each.value) for each in tracked.baselines.values() if each.is_complete)
+            if not tracked.is_complete:
+                names: dict[int | str, str] = dict(enumerate(self._parameters.positional))
+                warn_once(
+                    f"the argument {names.get(key, key)} of the step {qualified_name(self.call.func)} is too large to "
+                    "track all changes to it, so a resumed job may lack some of them. That is harmless if the step "
+                    "only reads it or appends to it. Otherwise, return the new values from the step"
+                )
+        return ContentsCheckpoint(arguments.values(), saved)
+
     def remember_arguments(self, is_in_use: Callable[[object], bool] = lambda _: False) -> None:
         """Let the step see its arguments as they are now, even if the job refills them before its next ``await``.
 
@@ -260,7 +281,7 @@ class Step:
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
         elif arguments := self.mutable_arguments():
-            self._at_call = ContentsCheckpoint(arguments.values())
+            self._at_call = self.checkpoint() if self._has_chosen_id else ContentsCheckpoint(arguments.values())
             self._is_in_use = is_in_use
             asyncio.get_running_loop().call_soon(self.fix_arguments)
 

@@ -27,7 +27,6 @@ from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import SERVED
-from zmesh.functions.values.recording.contents import ContentsCheckpoint
 from zmesh.functions.values.wire import is_snapshot
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.protocol.chunks import checked_size
@@ -186,7 +185,7 @@ class StepOperation(Work):
                         await sleep_until(attempt, retry_at_ms)
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
-                checkpoint = ContentsCheckpoint(self._step.mutable_arguments().values())
+                checkpoint = self._step.checkpoint()
                 try:
                     return await self._call(scope)
                 except Exception as error:

@@ -10,7 +10,7 @@ import enum
 import operator
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from copy import copy
 from functools import cached_property, lru_cache
 from types import MemberDescriptorType
@@ -77,7 +77,8 @@ def has_contents(value: Any) -> bool:
 
 
 def is_data(contents: Contents) -> bool:
-    return all(kind_of(part) is not ObjectKind.OTHER for _, part in objects_in(contents))
+    parts = contents.values() if isinstance(contents, dict) else contents
+    return ObjectKind.OTHER not in map(_kind_of_class, set(map(type, parts)))
 
 
 def _is_array(buffer: object) -> bool:
@@ -146,12 +147,12 @@ def _set_buffer(buffer: Any, layout: str, data: bytes) -> None:
         buffer[:] = data
 
 
-def objects_in(contents: Contents) -> list[tuple[Any, Any]]:
-    """The parts that are no scalars, each with its key or index."""
+def objects_in(contents: Contents, only: Container[int] | None = None) -> list[tuple[Any, Any]]:
+    """The parts that are no scalars, each with its key or index. ``only`` limits them to those with these ids."""
     if SCALARS.issuperset(map(type, contents.values() if isinstance(contents, dict) else contents)):
         return []
     pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
-    return [(key, part) for key, part in pairs if type(part) not in SCALARS]
+    return [(key, part) for key, part in pairs if type(part) not in SCALARS and (only is None or id(part) in only)]
 
 
 def token_of(part: object) -> object:
@@ -171,18 +172,18 @@ def is_same(first: Contents, second: Contents) -> bool:
 
 
 class ContentsCheckpoint:
-    """The contents that some values, and all data within them, had at one time."""
+    """The contents that some values, and the data within them, had at one time. ``only`` limits it to these ids."""
 
-    def __init__(self, values: Iterable[Any]) -> None:
+    def __init__(self, values: Iterable[Any], only: set[int] | None = None) -> None:
         self._saved: dict[int, tuple[Any, Contents]] = {}  # by the id of the object
         self._earlier: dict[int, Any] = {}  # what ``as_it_was`` has returned
         self._copies: list[tuple[Any, Any, Contents]] = []  # each with its original, and its first contents
-        pending = list(values)
+        pending = [value for value in values if only is None or id(value) in only]
         for value in pending:
             if id(value) not in self._saved and kind_of(value) is not ObjectKind.OTHER and has_contents(value):
                 contents = contents_of(value)
                 self._saved[id(value)] = value, contents
-                pending += [part for _, part in objects_in(contents)]
+                pending += [part for _, part in objects_in(contents, only)]
 
     def has_changed(self, *, ignore: Callable[[object], bool]) -> bool:
         """From now on, the checkpoint leaves the ignored objects alone."""

@@ -4,5 +4,6 @@ For example, a step may append to a list that the job passed in. A replay skips 
 list.
 
 - ``changes``: records and reapplies these changes.
+- ``baselines``: snapshots of the arguments, within limits.
 - ``edits``: the stored form of a change.
 """

@@ -16,14 +16,15 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections import deque
+from collections import ChainMap, deque
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from zmesh.functions.encoding import Mismatch
-from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, EditReader, EditWriter, Known, ObjectPath
+from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline, TrackedArgument
+from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, EditReader, EditWriter, ObjectPath
 from zmesh.functions.values.recording.canonical import canonical
 from zmesh.functions.values.recording.contents import (
     ABSENT,
@@ -48,6 +49,8 @@ MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 TOO_LARGE: Final = "they are too large for the job's history"
 NOT_YET: Final = "the worker stopped before it had recorded them"
+UNTRACKED: Final = "an argument is too large to track all changes to it"
+OTHER_ARGUMENTS: Final = "the arguments differ from those that it had"
 CONFLICT: Final = "the job's own code has changed the same object while the step ran"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -80,18 +83,23 @@ class Unrestorable(Exception):
     """A replay cannot reapply the changes that a step made to its arguments."""
 
 
-class Baseline:
-    """A snapshot of an object that was passed to a running step. It is used to detect changes to the object."""
+class KnownObjects(dict[ObjectPath, Baseline]):
+    """The objects in a step's arguments, by path.
 
-    __slots__ = ("contents", "is_optional", "is_shared", "value", "watches")
+    Version 0.6 tracked arguments of any size, so a history can name an object beyond today's limits. Such an object is
+    looked up when it is needed.
+    """
 
-    def __init__(self, value: Any, contents: Contents, *, is_optional: bool) -> None:
-        self.value = value
-        self.contents = contents
-        self.is_optional = is_optional
-        # This is true if two steps have had the object in their arguments at the same time.
-        self.is_shared = False
-        self.watches: dict[ArgumentWatch, None] = {}
+    def __missing__(self, path: ObjectPath) -> Baseline:
+        # Once a concurrent step has changed the parent, an index in the path may lead to another object.
+        if len(path) > 1 and not (parent := self[path[:-1]]).has_advanced:
+            for key, part in objects_in(parent.load()):
+                if (*path[:-1], _key(key)) not in self and has_contents(part):
+                    self[(*path[:-1], _key(key))] = baseline = Baseline(part, contents_of(part))
+                    baseline.watches = parent.watches
+        if path not in self:
+            raise ValueError(OTHER_ARGUMENTS)
+        return self[path]
 
 
 class WatchedObjects:
@@ -145,7 +153,11 @@ class ArgumentWatch:
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
         self._is_kept = False
-        for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()]):
+        each_argument = [TrackedArgument(value) for value in arguments.values()]
+        tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
+        # A change to one of these objects is not restored, because it probably comes with untracked ones.
+        self._sampled = tracked.keys() - {key for each in each_argument for key in each.baselines.keys() - each.sampled}
+        for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()], tracked):
             self._join(baseline, path)
         for other in objects.abandoned:
             for baseline, path in other._paths.items():
@@ -153,23 +165,26 @@ class ArgumentWatch:
                     self._inherited.add(baseline)
                     self._join(baseline, (other._name, *path))
 
-    def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
+    def _walk(
+        self, pending: list[tuple[ObjectPath, Any, bool]], tracked: dict[int, Baseline] | None = None
+    ) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
 
-        An object's existing snapshot is reused.
+        An object's existing snapshot is reused. If ``tracked`` is given, it has all new snapshots.
         """
         baselines = self._objects.baselines
+        followed = None if tracked is None else ChainMap(tracked, baselines)
         found = {}
         for path, value, is_optional in pending:
             if id(value) in found or not (id(value) in baselines or has_contents(value)):
                 continue
             if id(value) not in baselines:
-                contents = self._read(value)
-                has_client = self._may_have_clients and not is_data(contents)
-                baselines[id(value)] = Baseline(value, contents, is_optional=is_optional or has_client)
+                new = Baseline(value, self._read(value)) if tracked is None else tracked[id(value)]
+                new.is_optional = is_optional or (self._may_have_clients and not is_data(new.contents))
+                baselines[id(value)] = new
             baseline = baselines[id(value)]
             found[id(value)] = path, baseline
-            if parts := objects_in(baseline.contents):
+            if parts := objects_in(baseline.contents, followed):
                 private = _private_names(value, baseline.contents)
                 pending += [((*path, _key(key)), part, baseline.is_optional or key in private) for key, part in parts]
         return list(found.values())
@@ -191,10 +206,11 @@ class ArgumentWatch:
 
     def _changed(self) -> list[Baseline]:
         self._present = {}
-        return [each for each in self._paths if not is_same(each.contents, self._read(each.value))]
+        suspects = filter(Baseline.may_have_changed, self._paths)
+        return [each for each in suspects if not is_same(each.load(), self._read(each.value))]
 
-    def _known(self) -> Known:
-        return {path: (each.value, each.contents) for each, path in self._paths.items()}
+    def _known(self) -> KnownObjects:
+        return KnownObjects({path: baseline for baseline, path in self._paths.items()})
 
     def start(self) -> None:
         self.has_started = True
@@ -259,10 +275,12 @@ class ArgumentWatch:
         patches = []
         for baseline in changed:
             value = baseline.value
-            sizes = len(baseline.contents), len(self._read(value))
+            sizes = len(baseline.load()), len(self._read(value))
             patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
             try:
-                patch.edit = _encode(writer.edit(baseline.contents, value))
+                if baseline.load() is UNKNOWN or id(value) in self._sampled:
+                    raise ValueError(UNTRACKED)
+                patch.edit = _encode(writer.edit(baseline.load(), value))
             except EDIT_ERRORS as error:
                 patch.problem = encodable(str(error)[:MAX_REASON_CHARS])
             patches.append(patch)
@@ -284,11 +302,14 @@ class ArgumentWatch:
         """Update the snapshots that concurrent steps also use, so that those steps do not record the same changes."""
         self._rebuild_sets()
         for baseline in list(self._paths):
+            if len(baseline.watches) == 1 or not baseline.is_complete:
+                continue
             contents = self._read(baseline.value)
-            if len(baseline.watches) == 1 or is_same(baseline.contents, contents):
+            if is_same(baseline.contents, contents):
                 continue
             old = {id(part) for _, part in objects_in(baseline.contents)}
             baseline.contents = contents
+            baseline.has_advanced = True
             new = [part for _, part in objects_in(contents) if id(part) not in old]
             for _, added in self._walk([((), part, baseline.is_optional) for part in new]):
                 for watch in baseline.watches:
@@ -323,11 +344,11 @@ class ArgumentWatch:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
-        reader = EditReader(self._known())
-        baselines = {path: baseline for baseline, path in self._paths.items()}
+        known = self._known()
+        reader = EditReader(known)
         for patch in recorded.patches:
             try:
-                self._apply(patch, baselines.get(patch.path), reader, is_shared=recorded.is_shared)
+                self._apply(patch, known, reader, is_shared=recorded.is_shared)
             except EDIT_ERRORS as error:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
@@ -335,21 +356,20 @@ class ArgumentWatch:
         # This call is needed only for its side effect. It refreshes the cached snapshots, which ``advance`` reads next.
         self._patches(self._changed())
 
-    def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:
+    def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader, *, is_shared: bool) -> None:
         if patch.problem:
             raise ValueError(patch.problem)
-        if (
-            baseline is None
-            or kind_of(baseline.value).name != patch.kind
-            or (isinstance(baseline.contents, list) and len(baseline.contents) != patch.sizes[0])
-        ):
-            raise ValueError("the arguments differ from those that it had")
+        baseline = known[patch.path]
         value = baseline.value
+        before = baseline.load()
+        has_other_size = before is UNKNOWN or (isinstance(before, list) and len(before) != patch.sizes[0])
+        if kind_of(value).name != patch.kind or has_other_size:
+            raise ValueError(OTHER_ARGUMENTS)
         present = contents_of(value)
-        target = reader.edited(baseline.contents, msgspec.msgpack.decode(patch.edit))
-        if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, baseline.contents):
+        target = reader.edited(before, msgspec.msgpack.decode(patch.edit))
+        if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, before):
             keep_own = _keep_own_values if isinstance(target, dict) else _keep_own_items
-            keep_own(baseline.contents, present, target)
+            keep_own(before, present, target)
         if is_same(present, target) or (kind_of(value) is ObjectKind.SET and present == target):
             return
         if self._objects.parent is not None and self._objects.parent.is_shared(value):

@@ -17,6 +17,7 @@ import msgspec
 
 from zmesh.base.lazy import load_small
 from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline
 from zmesh.functions.values.graph import Record
 from zmesh.functions.values.recording.contents import (
     ABSENT,
@@ -38,8 +39,7 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
-# This maps the path of each object in a step's arguments to a pair: the object, and its original contents.
-Known = Mapping[ObjectPath, tuple[Any, Contents]]
+Known = Mapping[ObjectPath, Baseline]
 
 
 @cache
@@ -58,7 +58,8 @@ def _find_class(module: str, qualified_name: str, known: Known) -> Any:
     for name in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(name)
     if found is None:
-        found = next((type(value) for value, _ in known.values() if type(value).__qualname__ == qualified_name), None)
+        classes = (type(each.value) for each in known.values())
+        found = next((cls for cls in classes if cls.__qualname__ == qualified_name), None)
     if not has_fields(found):
         raise TypeError(f"the class {module}.{qualified_name} is not defined at the top of a loaded module")
     return found
@@ -71,7 +72,7 @@ class EditWriter:
         """``read`` returns the present contents of an object."""
         self._known = known
         self._read = read
-        self._paths = {id(value): path for path, (value, _) in known.items()}
+        self._paths = {id(each.value): path for path, each in known.items()}
         # This maps the ``id()`` of each new object to a serial number. If the object appears again, only its number is
         # encoded.
         self._numbers: dict[int, int] = {}
@@ -127,8 +128,7 @@ class EditWriter:
             return ["value", number, _snapshots().write(value)]
         # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
         # [*state.items, item]`` stores only ``item``.
-        if replaced is not None:
-            before = self._known[replaced][1]
+        if replaced is not None and (before := self._known[replaced].load()) is not UNKNOWN:
             return ["copy", number, replaced, self.edit(before, value)]
         edit = self.edit([] if cls is list else {}, value)
         if cls in CONTAINERS.values():
@@ -178,7 +178,7 @@ class EditReader:
                     raise ValueError("a string that the step has extended is now another one")
                 return replaced + suffix
             case ["old", path]:
-                return self._known[tuple(path)][0]
+                return self._known[tuple(path)].value
             case ["again", number]:
                 return self._new[number]
             case ["tuple", *parts]:
@@ -198,8 +198,11 @@ class EditReader:
             return
         before: Contents = [] if name == "list" else {}
         if name == "copy":
-            original, before = self._known[tuple(details[0])]
-            value = copy(original)
+            original = self._known[tuple(details[0])]
+            before = original.load()
+            if before is UNKNOWN:
+                raise ValueError("the job's own code has changed a large argument while the step ran")
+            value = copy(original.value)
         elif name == "instance":
             cls = _find_class(details[0], details[1], self._known)
             # ``object.__new__`` cannot create a ``Struct``, so its constructor has to run.

@@ -1,0 +1,237 @@
+"""A step reads only a limited part of a large argument. A replay restores appended items, or blocks the job."""
+
+import asyncio
+import dataclasses
+import sys
+import tracemalloc
+from collections import deque
+
+import msgspec
+import numpy as np
+import pytest
+
+from tests.functions.jobs.test_changed_arguments import CALLS, Chat, recorded, replayed, say, start, watch_of
+from tests.functions.jobs.test_replay import on_rig
+from zmesh import JobState
+from zmesh.functions.jobs.replay.mutations.baselines import BYTES_PER_ITEM, MAX_ITEMS, MAX_OBJECTS
+from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
+from zmesh.functions.steps import Step
+from zmesh.functions.values.mismatch import warn_once
+
+pytestmark = pytest.mark.computes
+
+MANY = MAX_ITEMS + 1
+MANY_BYTES = MANY * BYTES_PER_ITEM
+
+
+class Index:
+    def __init__(self, size):
+        self.postings = {word: [word] for word in range(size)}
+
+
+@dataclasses.dataclass
+class Corpus:
+    rows: list
+    notes: dict = dataclasses.field(default_factory=dict)
+
+
+def records(count=2 * MAX_OBJECTS):
+    return [{"number": number, "tags": []} for number in range(count)]
+
+
+def tree(size):
+    return [tree(size // 10) for _ in range(10)] if size >= 100 else []
+
+
+LARGE = {
+    "list": lambda size: list(range(size)),
+    "deque": lambda size: deque(range(size)),
+    "dict": lambda size: dict.fromkeys(range(size)),
+    "set": lambda size: set(range(size)),
+    "array": lambda size: np.zeros((size, BYTES_PER_ITEM), np.uint8),
+    "bytearray": lambda size: bytearray(size * BYTES_PER_ITEM),
+    "memoryview": lambda size: memoryview(bytearray(size * BYTES_PER_ITEM)),
+    "string": lambda size: "x" * size * BYTES_PER_ITEM,
+    "strings": lambda size: ["x" * size] * BYTES_PER_ITEM,
+    "instance": Index,
+    "dataclass": lambda size: Corpus(list(range(size))),
+    "nested": tree,
+}
+
+
+def look_up(index):
+    pass
+
+
+def cost_of_a_step(argument):
+    """Return how many calls zmesh makes for the arguments of one step, and how many bytes it allocates at most."""
+    calls = 0
+
+    def count(*_):
+        nonlocal calls
+        calls += 1
+
+    async def run():
+        step = Step(look_up, (argument,), {}, "look up")
+        assert step.fingerprint is not None
+        step.checksums(lambda _: False)
+        step.remember_arguments()
+        step.fix_arguments()
+        step.checkpoint()
+        assert watch_of(argument).finish(1000) == b""
+
+    asyncio.run(run())
+    profiler = sys.getprofile()
+    tracemalloc.start()
+    sys.setprofile(count)
+    try:
+        asyncio.run(run())
+        return calls, tracemalloc.get_traced_memory()[1]
+    finally:
+        sys.setprofile(profiler)
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind == "nested")) for kind in LARGE])
+def test_the_cost_of_a_step_does_not_grow_with_an_unchanged_argument(kind):
+    calls, allocated_bytes = cost_of_a_step(LARGE[kind](MANY))
+    more_calls, more_bytes = cost_of_a_step(LARGE[kind]((10 if kind == "nested" else 3) * MANY))
+    assert more_calls < 1.3 * calls
+    assert more_bytes < 1.3 * allocated_bytes + 50_000
+
+
+RESTORED = {
+    "list": (lambda: list(range(MANY)), lambda value: value.extend(["a", [1]])),
+    "deque": (lambda: deque(range(MANY)), lambda value: value.append("a")),
+    "dict": (lambda: dict.fromkeys(range(MANY)), lambda value: value.update(a=1, b=2)),
+    "bytearray": (lambda: bytearray(MANY_BYTES), lambda value: value.extend(b"end")),
+    "records": (records, lambda value: value.append(value.pop(0))),
+    "last record": (records, lambda value: value[-1]["tags"].append("a")),
+    "extended copy": (lambda: Chat([0] * MANY), lambda value: setattr(value, "messages", [*value.messages, 1])),
+    "beside a large attribute": (lambda: Corpus(records(), {"a": [[]]}), lambda value: value.notes["a"][0].append(1)),
+    "before a large attribute": (lambda: [{"a": [[]]}, records()], lambda value: value[0]["a"][0].append(1)),
+    "after all items": (lambda: [[2, 1], [0] * (MAX_ITEMS - 2)], lambda value: value[0].sort()),
+    "beside a large list": (lambda: [records(240), records(MANY)], lambda value: value[0][0]["tags"].append(1)),
+    "within the limit": (lambda: [[] for _ in range(MAX_OBJECTS - 1)], lambda value: value[0].append(1)),
+}
+
+
+@pytest.mark.parametrize("case", RESTORED)
+def test_a_replay_restores_appended_items_and_the_outer_and_last_objects(case):
+    make, change = RESTORED[case]
+    value = make()
+    assert replayed(make(), recorded(value, change)) == value != make()
+
+
+def test_a_large_argument_does_not_limit_another():
+    def watch(value):
+        return ArgumentWatch(WatchedObjects(None), "", "", {0: value, 1: value[0]}, may_have_clients=False)
+
+    first, second = records(), records()
+    recording = watch(first)
+    first[0]["tags"].append("a")
+    watch(second).restore(recording.record(1000))
+    assert second == first
+
+
+def replace_first_key(value):
+    del value[0]
+    value.update(a=None, b=None)
+
+
+UNRESTORABLE = {
+    "sorted list": (lambda: list(range(MANY)), list.reverse),
+    "shorter list": (lambda: [0] * MANY, list.pop),
+    "inserted item": (lambda: list(range(MANY)), lambda value: value.insert(0, 0)),
+    "replaced key": (lambda: dict.fromkeys(range(MANY)), replace_first_key),
+    "new values": (lambda: dict.fromkeys(range(MANY)), lambda value: value.update(dict.fromkeys(value, 1))),
+    "set": (lambda: set(range(MANY)), lambda value: value.add(MANY)),
+    "array": (lambda: np.ones(MANY_BYTES // 8), lambda value: value[:MANY].fill(2)),
+    "records in a large list": (lambda: records(MANY), lambda value: [each["tags"].append("a") for each in value]),
+    "records in a large dict": (lambda: dict(enumerate(records(MANY))), lambda value: value[MANY - 1].clear()),
+    "records": (records, lambda value: [each["tags"].append("a") for each in value[::50]]),
+}
+
+
+@pytest.mark.parametrize("case", UNRESTORABLE)
+def test_a_change_that_may_reach_beyond_the_limits_is_not_restored_in_part(case):
+    make, change = UNRESTORABLE[case]
+    with pytest.raises(Unrestorable, match="too large to track"):
+        replayed(make(), recorded(make(), change))
+
+
+def written_by_0_6(path, kind, sizes, edit):
+    """Version 0.6 had no limits, so its histories have changes to any object."""
+    patch = [path, kind, sizes, False, msgspec.msgpack.encode(edit), ""]
+    return msgspec.msgpack.encode([bytes(16), [patch], False, ""])
+
+
+@pytest.mark.parametrize("count", [2 * MAX_OBJECTS, MANY])
+def test_a_stored_change_beyond_the_limits_is_restored(count):
+    value = [*records(2 * MAX_OBJECTS), *range(count - 2 * MAX_OBJECTS)]
+    replayed(value, written_by_0_6([0, 3, "tags"], "SEQUENCE", [0, 1], [["old", [0, 2]]]))
+    assert value[3]["tags"][0] is value[2]
+
+
+def test_a_stored_change_to_a_large_set_is_restored():
+    assert replayed(set(range(MANY)), written_by_0_6([0], "SET", [MANY, MANY - 1], [[7]])) == set(range(MANY)) - {7}
+
+
+def test_a_stored_change_is_not_made_to_a_large_dict_that_the_job_has_changed():
+    value = dict.fromkeys(range(MANY))
+    watch = watch_of(value)
+    value.popitem()
+    with pytest.raises(Unrestorable, match="differ"):
+        watch.restore(written_by_0_6([0], "MAPPING", [MANY, MANY - 1], [[7]]))
+
+
+def test_a_stored_change_is_not_made_to_an_object_that_a_concurrent_step_has_moved_there():
+    objects = WatchedObjects(None)
+    value = records()
+    first, second = (ArgumentWatch(objects, name, name, {0: value}, may_have_clients=False) for name in "ab")
+    del value[0]
+    first.record(1000)
+    first.advance()
+    with pytest.raises(Unrestorable, match="arguments differ"):
+        second.restore(written_by_0_6([0, 3, "tags"], "SEQUENCE", [0, 1], ["a"]))
+
+
+@pytest.mark.parametrize("make", [lambda end: "x" * MANY_BYTES + end, lambda end: [end, *range(MANY)]])
+def test_concurrent_steps_with_one_id_are_still_told_apart_by_large_arguments(make):
+    assert len({Step(look_up, (make(end),), {}, "look up").fingerprint for end in "aba"}) == 2
+
+
+# -- in jobs -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+@on_rig
+async def test_a_job_resumes_with_what_its_steps_have_appended_to_a_long_list(rig, is_concurrent, caplog):
+    async def program(context, messages):
+        history = [0] * MANY
+        steps = (context.step_with(id=text)(say, history, text) for text in "abc")
+        for step in [asyncio.gather(*steps)] if is_concurrent else steps:
+            await step
+        messages += history[MANY:]
+
+    warn_once.cache_clear()
+    await start(rig, program)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert await rig.finish() == CALLS == ["a", "b", "c"]
+    (warning,) = [each for each in caplog.messages if "too large to track" in each]
+    assert f"the argument messages of the step {say.__module__}.say " in warning
+
+
+@on_rig
+async def test_a_job_is_blocked_if_a_step_has_changed_each_of_many_records(rig, caplog):
+    def tag_all(rows):
+        for row in rows:
+            row["tags"].append("a")
+
+    warn_once.cache_clear()
+    await start(rig, lambda context, _: context.step(tag_all, records(MAX_OBJECTS)))
+    await rig.until(JobState.ASKING)
+    assert "the argument rows of the step" in caplog.text
+    await rig.restart()
+    assert "too large to track" in (await rig.until(JobState.BLOCKED)).obstacle

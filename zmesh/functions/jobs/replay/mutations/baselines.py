@@ -1,0 +1,141 @@
+"""Takes snapshots of a step's arguments, at a cost that is limited however large the arguments are."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from heapq import heappop, heappush
+from itertools import islice
+from typing import Any, Final
+
+from zmesh.functions.values.recording.contents import (
+    ABSENT,
+    SCALARS,
+    Contents,
+    ObjectKind,
+    contents_of,
+    has_contents,
+    is_same,
+    kind_of,
+)
+
+# Each limit applies to one argument, and keeps its snapshots to some tens of milliseconds of the event loop.
+MAX_OBJECTS: Final = 500
+MAX_ITEMS: Final = 25_000
+# Copying and comparing this many bytes of a buffer takes about as long as one item of a list.
+BYTES_PER_ITEM: Final = 128
+# Of an argument that exceeds ``MAX_OBJECTS``, only this many objects are restored. The others serve as a sample.
+RESTORED_OBJECTS: Final = 100
+# A collection that exceeds ``MAX_ITEMS`` is compared by its size and by a sample of this many items.
+SAMPLE_ITEMS: Final = 64
+# This stands for the earlier contents of such a collection, if it has changed in another way than by appending.
+UNKNOWN: Final[Contents] = [ABSENT]
+
+
+class Baseline:
+    """A snapshot of an object that was passed to a running step. It is used to detect changes to the object."""
+
+    __slots__ = ("_size", "contents", "has_advanced", "is_complete", "is_optional", "is_shared", "value", "watches")
+
+    def __init__(self, value: Any, contents: Contents | None = None) -> None:
+        """Without ``contents``, the snapshot has only a sample until ``load`` is called."""
+        self.value = value
+        self.is_complete = contents is not None
+        self._size = 0 if self.is_complete else _size_of(value)
+        self.contents = _sample_of(value, self._size) if contents is None else contents
+        self.is_optional = False
+        # This is true if two steps have had the object in their arguments at the same time.
+        self.is_shared = False
+        # This is true if ``contents`` includes the changes of a concurrent step.
+        self.has_advanced = False
+        self.watches: dict[Any, None] = {}
+
+    def may_have_changed(self) -> bool:
+        return self.is_complete or _size_of(self.value) != self._size or not self._has_same_sample()
+
+    def _has_same_sample(self) -> bool:
+        return _size_of(self.value) >= self._size and is_same(self.contents, _sample_of(self.value, self._size))
+
+    def load(self) -> Contents:
+        """Return all earlier contents. If a large collection still has its sample, they are its first items."""
+        if not self.is_complete:
+            self.contents = _first_items(self.value, self._size) if self._has_same_sample() else UNKNOWN
+            self.is_complete = True
+        return self.contents
+
+
+def _size_of(value: Any) -> int:
+    """Return the number of bytes in a buffer, or of items in a collection. An instance has the size 0."""
+    if kind_of(value) in (ObjectKind.INSTANCE, ObjectKind.OTHER):
+        return 0
+    return int(value.nbytes) if hasattr(value, "nbytes") else len(value)
+
+
+def _sample_of(value: Any, size: int) -> Contents:
+    """Return some of the first ``size`` items, by key or index. Each read is one call, as in ``contents_of``."""
+    if isinstance(value, list | tuple | bytearray):
+        spread = slice(size - 1, None, -(size // SAMPLE_ITEMS + 1))
+        return dict(zip(range(size)[spread], value[spread], strict=False))
+    if isinstance(value, dict | deque):
+        added = len(value) - size
+        items = value.items() if isinstance(value, dict) else value
+        last = list(islice(reversed(items), max(added, 0), max(added, 0) + SAMPLE_ITEMS))
+        return dict(last if isinstance(value, dict) else zip(reversed(range(size)), last, strict=False))
+    if isinstance(value, set):
+        return {"size": len(value)} | dict.fromkeys(islice(value, SAMPLE_ITEMS))
+    flat = value.cast("B") if isinstance(value, memoryview) else value.flat
+    return [*value.shape, flat[:: size // value.itemsize // SAMPLE_ITEMS + 1].tobytes()]
+
+
+def _first_items(value: Any, size: int) -> Contents:
+    if isinstance(value, dict):
+        return dict(islice(value.items(), size))
+    if isinstance(value, deque):
+        return list(islice(value, size))
+    return contents_of(value if _size_of(value) == size else value[:size])
+
+
+class TrackedArgument:
+    """The snapshots of the objects in one argument, as far as the limits allow.
+
+    Objects are read in the order of their rank: the Nth part from the end of an object has N times its rank. This
+    favors outer objects and the latest messages of a chat, and keeps one large attribute from crowding out the others.
+    """
+
+    def __init__(self, argument: Any) -> None:
+        self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
+        # If a step changes one of these objects, it has probably changed untracked ones too.
+        self.sampled: set[int] = set()
+        self._seen: set[int] = set()
+        room = MAX_ITEMS
+        # An entry says whether an object's parts are a sample. The rank of its next part and a tiebreaker follow, and
+        # then its own rank and its remaining parts.
+        queue = [(False, 1, 0, 1, self._mutable_parts([argument]))]
+        while queue and len(self._seen) <= MAX_OBJECTS:
+            is_sample, rank, number, parent_rank, siblings = heappop(queue)
+            value = next(siblings, None)
+            if value is None:
+                continue
+            self._seen.add(id(value))
+            heappush(queue, (is_sample, rank + parent_rank, number, parent_rank, siblings))
+            if not has_contents(value):
+                continue
+            items = _size_of(value) // (BYTES_PER_ITEM if kind_of(value) is ObjectKind.BUFFER else 1)
+            fits = items <= max(room, SAMPLE_ITEMS)
+            room -= items if fits else 0
+            baseline = self.baselines[id(value)] = Baseline(value, contents_of(value) if fits else None)
+            if is_sample:
+                self.sampled.add(id(value))
+            parts = self._mutable_parts(baseline.contents)
+            heappush(queue, (is_sample or not fits, rank, len(self._seen), rank, parts))
+        # Samples are read last. If the limit was reached before them, other objects have to serve as a sample.
+        if queue and not min(queue)[0]:
+            self.sampled.update(islice(self.baselines, RESTORED_OBJECTS, None))
+        self.is_complete = not queue and all(each.is_complete for each in self.baselines.values())
+
+    def _mutable_parts(self, contents: Contents) -> Iterator[Any]:
+        parts = contents.values() if isinstance(contents, dict) else contents
+        if not SCALARS.issuperset(map(type, parts)):
+            for part in reversed(parts):
+                if id(part) not in self._seen and kind_of(part) is not ObjectKind.IMMUTABLE:
+                    yield part
