@@ -47,7 +47,7 @@ _VOLATILE_PATTERNS: Final = (
     r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}",
     r"(?<![a-zA-Z])(?=\d*[a-f])(?:[0-9a-f]{16}){1,2}(?![a-zA-Z])",
     _DATE,
-    r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?:[+-]\d\d:?\d\d| \d{4})?",
+    r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?[+-]\d\d:?\d\d| \d{4})?",
     r"20\d{6}[T_-]?\d{6}",
     # This is a Unix time between 2023 and 2049, in seconds or a smaller unit.
     r"(?:1[7-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?",
@@ -140,7 +140,7 @@ def _plain(value: Any) -> Any:
 
 def _fields_without_defaults(value: Any) -> dict[str, Any] | None:
     """Return None if ``value`` has no fields. Defaults are left out, so that a deploy can add a field that has one."""
-    fields = value._asdict() if isinstance(value, tuple) and hasattr(value, "_field_defaults") else fields_of(value)
+    fields = value._asdict() if hasattr(type(value), "_field_defaults") else fields_of(value)
     if fields is None:
         return None
     for name, default in defaults_of(type(value)):

@@ -186,7 +186,7 @@ class Step:
         if self.id is None:
             return checksums_of(self._parameters.named(self.call))
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
-        work = self.call.func
+        work: object = self.call.func
         checksums = {"the actor": plain_checksum("actor", work._key if isinstance(work, RemoteFunction) else None)}
         # A wrapped function without arguments is not identified by its closure, which may hold a counter.
         data = self._data if self.call.args or self.call.keywords or not self.binding else []

@@ -15,7 +15,8 @@ import pytest
 
 from zmesh.functions.jobs.replay.arguments import fix_arguments
 from zmesh.functions.jobs.replay.errors import UnrecordedValue, record_error, restore_error
-from zmesh.functions.jobs.replay.history import Entry, LegacyResults
+from zmesh.functions.jobs.replay.history import Entry
+from zmesh.functions.jobs.replay.legacy import LegacyResults
 from zmesh.functions.jobs.replay.names import Names
 from zmesh.functions.jobs.status import JobStep
 from zmesh.functions.signatures import Signature

@@ -42,7 +42,7 @@ from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
-from zmesh.functions.jobs.replay.names import child_identity
+from zmesh.functions.jobs.replay.names import Call, child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
     OUTAGE_BACKOFF,
@@ -659,24 +659,20 @@ class Execution(JobInvocation):
         self, function: str, job_id: str | None, payload: bytes, call: Step, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
         scope = self._scope()
-        identity = call.identity
-        spelling = None
+        generated_from = b""
         if job_id is None:
             spelling = f"spawn {function} ".encode() + payload
-            job_id = scope.next_key(child_identity(function, payload))
+            spawn = Call(b"spawn " + call.identity, None, spelling, checksums=call.checksums(scope.objects.is_in_use))
+            generated_from = child_identity(function, payload)
+            job_id = scope.next_key(generated_from)
         else:
-            identity = f"id {function}/{job_id}".encode()
+            spawn = Call(f"spawn id {function}/{job_id}".encode())
 
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            # A generated ``job_id`` depends on the order of the calls. If several tasks spawn identical children, that
-            # order can differ on replay. ``key_for`` returns an id that does not depend on the order.
-            if spelling is not None and operation.is_shared:
-                return store_job(scope.key_for(child_identity(function, payload), operation), payload)
-            return store_job(job_id, payload)
+            shared_id = scope.child_id(generated_from, operation) if generated_from else None
+            return store_job(shared_id or job_id, payload)
 
-        checksums = call.checksums(scope.objects.is_in_use) if spelling else {}
-        operation = SpawnOperation(function, identity, spelling, checksums, store, limit_s)
-        child: tuple[str, bool] = await scope.start(operation)
+        child: tuple[str, bool] = await scope.start(SpawnOperation(function, spawn, store, limit_s))
         return child
 
     async def wait_for_job(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> bytes:

@@ -11,16 +11,18 @@ No new operation starts before the replay has ended. docs/design/19-jobs.md give
 - ``scope``: runs or replays the operations of one *scope*, which is the body of the job or of one step.
 - ``driver``: delivers a scope's outcomes in order, and detects code that no longer matches its history.
 - ``recorder``: creates the history entries of a scope.
+- ``matching``: decides which recorded call a call repeats.
+- ``mutations``: records the changes that steps make to their arguments, and replays those changes.
 - ``log``: collects and stores the last log records of an attempt.
 - ``attempt``: what the scopes of one attempt share.
 - ``journal``: writes entries and the status in batches, and enforces the limits of a history.
 - ``claim``: writes the job's record, and rejects the writes of a worker that has lost the job.
 - ``slot``: holds a concurrency slot, except while the job is suspended.
 - ``lifecycle``: the states of an attempt, and its tasks.
+- ``legacy``: the rules of the storage formats 3 to 5.
 - ``history``: the stored entries, and what a replay expects from them.
 - ``timing``: tracks a job's tasks, and decides when they see an expired timer or a finished thread.
 - ``names``: the names of operations, idempotency keys and child jobs.
-- ``mutations``: records the changes that steps make to their arguments, and replays those changes.
 - ``arguments``: keeps the defaults of a job's arguments as they were at its first start.
 - ``errors``: stores an exception, and rebuilds it.
 - ``classes``: finds the class of a recorded exception.

@@ -89,6 +89,12 @@ class AttemptContext:
     def restart_after_each_turn(self, restart: Callable[[], Coroutine[None, None, None]]) -> None:
         self.restart = restart
 
+    def block_unless_unblocked(self, reason: str) -> None:
+        """Block the job and raise ``CancelledError``, unless an operator has let this attempt diverge."""
+        if not self.may_diverge:
+            self.lifecycle.block(encodable(reason))
+            raise asyncio.CancelledError from None
+
     def clear_question(self) -> None:
         self.claim.update(question="", question_id="", schema=None, complaint="")
 

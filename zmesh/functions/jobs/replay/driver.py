@@ -27,7 +27,6 @@ from zmesh.functions.jobs.replay.history import (
 )
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
-from zmesh.functions.jobs.replay.names import CallOrigin, best_match
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS, SLEEP, Wakeup
 from zmesh.functions.jobs.replay.timing.tasks import TaskTree
@@ -78,6 +77,7 @@ class Driver:
         self._slot = attempt.slot
         self._recorder = recorder
         self._history = recorder.history
+        self._calls = recorder.calls
         self._clock = recorder.clock
         self._tasks = tasks
 
@@ -105,9 +105,7 @@ class Driver:
         self._departure = NEVER
 
         if self._history.events:
-            self._clock.begin_replay(
-                self._activity.set, is_exact=self._history.has_origins and not self._journal.legacy.has_any
-            )
+            self._clock.begin_replay(self._activity.set, is_exact=self._calls.has_origins)
             self.wake()
         elif recorder.has_entries:
             self.end_replay()
@@ -118,7 +116,25 @@ class Driver:
         """Return the history entries of this job or step that its code has not reached yet."""
         return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
 
-    def match(self, operation: JobOperation, entry: Entry) -> None:
+    async def replay(self, operation: JobOperation, entry: Entry | None) -> None:
+        """Wait until the recorded outcome ``entry`` is delivered, or else until the operation may run.
+
+        In the second case, ``operation.entry`` is None afterwards.
+        """
+        known = entry or operation.opened
+        if known is not None:
+            self.note_begin(known)
+        if entry is not None:
+            self._match(operation, entry)
+        else:
+            if operation.opened is not None:
+                self.consume(operation.opened)
+            if not self._must_hold(operation):
+                return
+            self.hold(operation)
+        await self.park(operation)
+
+    def _match(self, operation: JobOperation, entry: Entry) -> None:
         operation.entry = entry
         self._matched[entry.key] = operation
         if not self._history.is_ordered(entry):
@@ -131,10 +147,10 @@ class Driver:
     def hold(self, operation: JobOperation) -> None:
         operation.entry = None
         self._held[operation] = None
-        if not operation.name.text:
+        if not operation.identity.name.text:
             self._unnamed[operation] = None
 
-    def must_hold(self, operation: JobOperation) -> bool:
+    def _must_hold(self, operation: JobOperation) -> bool:
         if self._history.events or self._history.required or self._unordered:
             return True
         return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
@@ -332,7 +348,7 @@ class Driver:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required or not self._held:
             return False
-        released = [operation for operation in self._held if not self.must_hold(operation)]
+        released = [operation for operation in self._held if not self._must_hold(operation)]
         self._release(released)
         return bool(released)
 
@@ -518,10 +534,10 @@ class Driver:
         ):
             return False
         for operation in self._held:
-            if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.name.text:
+            if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
                 del self._held[operation]
                 self._begun.add(entry.of_try)
-                self.match(operation, entry)
+                self._match(operation, entry)
                 return True
         return False
 
@@ -652,7 +668,7 @@ class Driver:
         """
         self._is_settled = False
         await self._settle()
-        has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
+        has_entries = any(self._calls.may_repeat(operation.identity) for operation in self._unnamed)
         if self._unordered or (has_entries and not self._tasks.is_idle and await self._wait_for_code(0.0)):
             return
         if not self._name_recorded(None):
@@ -664,43 +680,13 @@ class Driver:
 
         If ``entry`` is None, any unused history entry can match. Returns whether a match was found.
         """
-        for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
-            if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
-                continue
-            waiting = {each.origin: each for each in reversed(self._unnamed) if each.namesakes is namesakes}
-            unclaimed = namesakes.unclaimed()
-            recorded_arguments = {origin.arguments for origin in unclaimed.values()}
-            changed = [origin for origin in reversed(waiting) if origin.arguments not in recorded_arguments]
-            if entry is None and namesakes.is_stable and not self._history.required:
-                # A retried job may call a step with new arguments on purpose. Such a call must not get a result that
-                # was recorded for other arguments.
-                changed = []
-            for name, recorded in unclaimed.items():
-                if entry is None or name.text == entry.name:
-                    origin = self._matching_origin(recorded, list(reversed(waiting)), changed)
-                    if origin is not None:
-                        waiting[origin].name = namesakes.claim(name, origin)
-                        self._release([waiting[origin]])
-                        return True
-        return False
-
-    def _matching_origin(
-        self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
-    ) -> CallOrigin | None:
-        """Choose which of the current calls in ``origins`` repeats the call ``recorded`` from the job's history.
-
-        A call with the same arguments is preferred, even if another task makes it, because tasks that share a queue may
-        take different items in each attempt. The fallback is a call in ``changed``, the calls whose arguments differ
-        from the history. Returns None if no call matches.
-        """
-        owner = self._tasks.running.get(recorded.task)
-        own = [origin for origin in changed if origin.task == recorded.task]
-        # The task that made the recorded call may still repeat it. Choose no match while that task is busy.
-        if owner is not None and not owner.is_idle and not own:
-            return None
-        same_arguments = [origin for origin in origins if origin.arguments == recorded.arguments]
-        has_owner = bool(recorded.task) and (owner is not None or recorded.task in self._tasks.ended)
-        return best_match(recorded, same_arguments or own or ([] if has_owner else changed))
+        found = self._calls.match([operation.identity for operation in self._unnamed], entry)
+        if found is not None:
+            identity, name = found
+            operation = next(each for each in self._unnamed if each.identity is identity)
+            operation.identity = identity._replace(name=name)
+            self._release([operation])
+        return found is not None
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
@@ -755,13 +741,16 @@ def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     difference = ""
     if new is not None and recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT:
         expected += " with other arguments"
-        paths = [path for path, checksum in new.checksums.items() if checksum not in recorded.checksums]
+        paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
         if paths and recorded.checksums:
-            with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
-            difference = (
-                f"The calls differ in {', '.join(paths):.150}. If a library fills in a timestamp or a random id there, "
-                f"identify the call with {with_id}. "
-            )
+            difference = f"The calls differ in {', '.join(paths):.150}. "
+            if new.call.binding:
+                difference += "Record the model's replies, and log in with a client that records nothing. "
+            elif not new.call.fingerprint:
+                with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
+                difference += (
+                    f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "
+                )
     return encodable(
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
         f"has not asked for. {difference}Roll the code back, or unblock the job to run the new step. If the code has "

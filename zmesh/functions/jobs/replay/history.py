@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.functions.jobs.replay.names import CallOrigin, Name
+from zmesh.functions.jobs.replay.names import CallOrigin
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupGroup, decode_wakeups
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import Put
@@ -104,7 +104,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     # This tells identical calls apart: the first has 1, the second 2, and so on. It is 0 before storage format 6.
     occurrence: int = 0
     origin: CallOrigin = CallOrigin()
-    # These are checksums of the arguments. If a replayed call differs, they show which argument has changed.
+    # These are checksums of the arguments (``Step.checksums``). zmesh 0.6 stores none for a step with an id.
     checksums: tuple[int, ...] = ()
 
     @property
@@ -113,16 +113,6 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
         if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
-
-    @property
-    def needs_format_5(self) -> bool:
-        """Whether a worker must support storage format 5 to replay this entry."""
-        return self.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
-
-    @property
-    def needs_format_6(self) -> bool:
-        """Whether a worker must support storage format 6 to replay this entry."""
-        return bool(self.changes) or self.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
     @property
     def key(self) -> str:
@@ -209,18 +199,9 @@ class ScopeHistory:
         self.cancelled_at: Position | None = None
         # This is true if an operator let the job continue with code that does not match its history.
         self.is_unblocked = False
-        # This is true if the history says which task made each call. Storage format 5 does not record that.
-        self.has_origins = True
-        # This maps an ``Entry.digest`` to all recorded calls with that digest, and says which task made each call.
-        self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}
-        # This maps an operation's name in storage format 4 to its current name. ``_aliases`` is the reverse.
-        self.alias_owners: dict[str, str] = {}
-        # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
-        self._digests: dict[bytes, set[bytes]] = {}
         self._results: dict[str, Entry] = {}
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
-        self._aliases: dict[str, str] = {}
         self._ordered: set[Try] = set()
         self._late: set[Try] = set()
         entries = sorted(entries, key=lambda entry: entry.ended)
@@ -236,7 +217,6 @@ class ScopeHistory:
         kept = []
         wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
         entries = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
-        self._load_names(entries)
         for entry in entries:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
@@ -262,19 +242,6 @@ class ScopeHistory:
         for entry in wakeups:
             events += _wakeup_events(entry, actions, min(rewinds.after(entry.ended), unblocks.after(entry.ended)))
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
-
-    def _load_names(self, entries: Sequence[Entry]) -> None:
-        for entry in entries:
-            self._aliases[entry.name] = entry.alias
-            self.alias_owners[entry.alias] = entry.name
-            if entry.spelling:
-                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
-        for entry in sorted(entries, key=lambda entry: (entry.occurrence, entry.tries)):
-            if entry.occurrence:
-                name = Name(entry.digest, entry.name, entry.tries, entry.occurrence)
-                self.origins.setdefault(entry.digest, []).append((name, entry.origin))
-            elif entry.alias:
-                self.has_origins = False
 
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
         """Return the replay events for ``entry``. If the job must not skip the entry, also add it to ``required``."""
@@ -313,18 +280,6 @@ class ScopeHistory:
 
     def find_open(self, of_try: Try) -> Entry | None:
         return self._open.get(of_try)
-
-    def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
-        """Return the hash under which the history has recorded a call. Normally, that is ``digest``.
-
-        ``digest`` covers default arguments, so it changes when a deploy changes a default. ``spelling`` is a hash of
-        the same call without defaults, and is then used to find the old digest.
-        """
-        recorded = self._digests.get(spelling)
-        return digest if recorded is None or digest in recorded else min(recorded)
-
-    def alias_of(self, name: str) -> str | None:
-        return self._aliases.get(name)
 
     @property
     def failures(self) -> Iterable[Entry]:
@@ -414,45 +369,3 @@ class _Cuts:
     def after(self, position: Position) -> Position:
         """Among the cuts that end after ``position``, return the earliest start. Return ``NEVER`` if none does."""
         return self._earliest[bisect_right(self._ends, position)]
-
-
-class LegacyResults:
-    """Holds the step results that an older zmesh stored (formats 3 and 4), until they are replayed.
-
-    These formats record only successes. So a missing result does not prove that the job's code has changed: the step
-    may simply have failed. The replay reports changed code only if the same function has an unused result, which
-    suggests that the step's arguments have changed.
-    """
-
-    def __init__(self) -> None:
-        # This is true once an entry has been added, even after all entries have been replayed.
-        self.has_any = False
-        self._by_key: dict[str, Entry] = {}
-        # This maps a step's title to the number of its results that await replay. Nested steps are not counted.
-        self._titles: Counter[str] = Counter()
-
-    def add(self, key: str, entry: Entry, revision: int) -> None:
-        self.has_any = True
-        alias = key.removeprefix(JOB_STEP)
-        scope = "." if alias.startswith(".") else ""
-        # Make the position negative, so that this entry sorts before all entries of storage format 5 or later.
-        position = entry.step.ended_ms - NEVER[0], revision
-        self._by_key[key] = msgspec.structs.replace(
-            entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
-        )
-        if not scope and entry.step.kind == OperationKind.STEP:
-            self._titles[entry.step.name] += 1
-
-    def find(self, key: str) -> Entry | None:
-        return self._by_key.get(key)
-
-    def consume(self, entry: Entry) -> None:
-        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == OperationKind.STEP:
-            self._titles[entry.step.name] -= 1
-
-    def has_step(self, title: str) -> bool:
-        return self._titles[title] > 0
-
-    def unreplayed(self) -> list[Entry]:
-        """Return the top-level entries that have not been replayed yet, except for sleeps."""
-        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != OperationKind.SLEEP]

@@ -14,14 +14,8 @@ from zmesh.functions.jobs.diagnostics.timeline import Timeline
 from zmesh.functions.jobs.records import JOB_FORMAT
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS
 from zmesh.functions.jobs.replay.claim import Claim
-from zmesh.functions.jobs.replay.history import (
-    JOB_EVENT,
-    Entry,
-    EntryOutcome,
-    LegacyResults,
-    decode_entry,
-    encode_entry,
-)
+from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, EntryOutcome, decode_entry, encode_entry
+from zmesh.functions.jobs.replay.legacy import FORMAT_6_GUARD, LegacyResults, needs_format_5, needs_format_6
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
@@ -42,15 +36,6 @@ BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8
 BATCH_BYTES: Final = 256 * KIB
 # This is the minimum interval between background writes of a job's status.
 STATUS_INTERVAL_S: Final = 0.2
-# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such a worker can see the
-# job after an older caller retries it. The worker does not check the format number, but does decline a job whose stored
-# argument defaults are invalid. So these bytes are written in front of the real defaults, and declare a default for an
-# argument that does not exist.
-#
-# ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
-FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
-    [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
-)[:-1]
 
 Write = Put | Delete
 
@@ -127,7 +112,7 @@ class JobJournal:
                 self._entries.setdefault(entry.scope, {})[name] = entry
                 # The job's record states which storage format the job needs. Set that field again, because an older
                 # zmesh version may have rewritten the record without it.
-                if entry.needs_format_5:
+                if needs_format_5(entry):
                     self._claim.require_format_5()
             else:
                 self.legacy.add(name, entry, stored.create_revision)
@@ -190,9 +175,9 @@ class JobJournal:
         self.data_bytes += len(value)
         if entry.scope:
             self._entries.setdefault(entry.scope, {})[name] = entry
-        if entry.needs_format_5:
+        if needs_format_5(entry):
             self._claim.require_format_5()
-        if entry.needs_format_6 or needs_chunks(value):
+        if needs_format_6(entry) or needs_chunks(value):
             self.require_format_6()
         record = self._claim.record
         if record.crashes and entry.outcome is not EntryOutcome.OPEN:

@@ -23,6 +23,7 @@ from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
+from zmesh.functions.jobs.replay.names import Call
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import Step
@@ -131,11 +132,8 @@ class StepOperation(Work):
     def __init__(self, invocation: Invocation, step: Step, scope: Scope) -> None:
         self.title = step.name
         self.label = step.label
-        self.identity = step.identity
-        self.legacy_identity = step.legacy_identity
-        self.spelling = step.spelling
-        self.fingerprint = step.fingerprint
-        self.checksums = step.checksums(scope.objects.is_in_use)
+        checksums = step.checksums(scope.objects.is_in_use)
+        self.call = Call(step.identity, step.legacy_identity, step.spelling, step.fingerprint, checksums, step.binding)
         self.function = step.call.func
         self._invocation = invocation
         self._step = step
@@ -233,15 +231,15 @@ class SleepOperation(Work):
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
-        """Set ``self.identity``, the key under which a replay looks up this sleep in the job's history.
+        """Choose the key under which a replay looks up this sleep in the job's history.
 
         The key must be the same in every attempt. A duration with at most two decimals is probably a constant, so it is
         part of the key. Other durations are left out, because they may be computed from the current time.
         """
         is_round = seconds > 0 and round(seconds, 2) == seconds
         self.label = f"{seconds:g} s"
-        self.identity = b"sleep %.2f" % seconds if is_round else b"sleep"
-        self.legacy_identity = self.identity
+        identity = b"sleep %.2f" % seconds if is_round else b"sleep"
+        self.call = Call(identity, identity)
         self._seconds = seconds
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
@@ -279,16 +277,15 @@ class InputOperation(Work):
         self.title = question.text
         self.label = question.id or question.text
         if question.id is None:
-            self.identity = b"input " + text
-            self.legacy_identity = self.identity
+            self.call = Call(b"input " + text, b"input " + text)
         else:
-            self.identity = b"input id " + question.id.encode()
+            self.call = Call(b"input id " + question.id.encode())
         self._question = question
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         question = self._question
-        question_id = question.id or self.alias
+        question_id = question.id or self.identity.alias
         key = f"{attempt.journal.prefix}{JOB_ANSWER}{question_id}"
         deadline_ms = self._deadline_ms(scope)
         if question.id is not None or deadline_ms is not None:
@@ -402,19 +399,11 @@ class SpawnOperation(Work):
     kind = OperationKind.SPAWN
 
     def __init__(
-        self,
-        function: str,
-        identity: bytes,
-        spelling: bytes | None,
-        checksums: dict[str, int],
-        spawn: Callable[[Work], Awaitable[tuple[str, bool]]],
-        limit_s: float,
+        self, function: str, call: Call, spawn: Callable[[Work], Awaitable[tuple[str, bool]]], limit_s: float
     ) -> None:
-        self.spelling = spelling
-        self.checksums = checksums
         self.title = function
         self.label = function
-        self.identity = b"spawn " + identity
+        self.call = call
         self._spawn = spawn
         self._limit_s = limit_s
 
@@ -447,7 +436,7 @@ class ChildOperation(Work):
         """``path`` names the awaited job as "FUNCTION/ID". ``form`` names the encoding that ``fetch`` returns."""
         self.title = path
         self.label = path
-        self.identity = f"child {form} {path}".encode()
+        self.call = Call(f"child {form} {path}".encode())
         self._fetch = fetch
         self._timeout_s = timeout_s
 

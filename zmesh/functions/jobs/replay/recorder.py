@@ -3,30 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from inspect import getattr_static
 from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.base.process.tracebacks import causes_of
+from zmesh.base.process.tracebacks import causes_of, release_locals
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import (
     BY_CANCEL,
     LISTED,
     MAX_LABEL_CHARS,
     NEVER,
+    REPEATABLE,
     START,
     Entry,
     EntryOutcome,
     OperationKind,
     Position,
     ScopeHistory,
-    Try,
+    step_key,
 )
 from zmesh.functions.jobs.replay.journal import Write
-from zmesh.functions.jobs.replay.names import CallOrigin, Name, Namesakes
-from zmesh.functions.jobs.replay.timing.clock import ScopeClock
+from zmesh.functions.jobs.replay.legacy import LegacyScope, has_legacy_key
+from zmesh.functions.jobs.replay.matching import CallHistory
+from zmesh.functions.jobs.replay.mutations.steps import StepChanges
+from zmesh.functions.jobs.replay.names import Call, CallIdentity, Names
+from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
@@ -42,32 +45,15 @@ class JobOperation:
     # ``Job.steps`` shows the title, and error messages show the label.
     title: str
     label: str
-    identity: bytes
-    # Workers of earlier versions identify the operation by these bytes instead of ``identity``.
-    legacy_identity: bytes | None = None
-    # This encodes only the arguments that the caller passed explicitly. It lets a replay recognize the call even if a
-    # parameter's default value has changed.
-    spelling: bytes | None = None
-    # This encodes the arguments of a step that has an explicit id. It distinguishes calls that use the same id.
-    fingerprint = b""
-    # These are checksums of the arguments. If a replay passes different arguments, the error can say which ones.
-    checksums: Mapping[str, int] = {}
+    call: Call
 
     # ``Scope`` sets the following attributes while it runs the operation.
+    identity: CallIdentity
     has_started = False
-    # This names the operation in the job's history. ``name.text`` is empty while a replay is still looking for a
-    # matching history entry.
-    name: Name
-    # This gives distinct names to identical operations. It is None if the history is older than storage format 6.
-    namesakes: Namesakes | None = None
-    origin = CallOrigin()
-    legacy_name: Name | None = None
-    spelling_digest = b""
-    alias = ""
     # This records the iteration order of the sets in the result.
     set_orders = b""
-    # This records the changes that the step made to its arguments.
-    changes = b""
+    # This is None if there are no arguments to watch.
+    changes: StepChanges | None = None
     preview = ""
     began = START
     began_ms = 0
@@ -87,29 +73,21 @@ class JobOperation:
     writes: tuple[Write, ...] = ()
 
     @property
-    def is_shared(self) -> bool:
-        """Whether another task of the same job or step makes an identical call."""
-        return self.namesakes is not None and self.namesakes.is_shared
-
-    @property
-    def of_try(self) -> Try:
-        return self.name.text, self.name.tries
-
-    @property
     def scope_id(self) -> str:
         """The id under which this step's nested operations are recorded. Each try of the step has its own id."""
-        return f"{self.name.text} {self.name.tries}"
+        return f"{self.identity.name.text} {self.identity.name.tries}"
 
 
 class Recorder:
     """Tracks the position of a job or step in its history, and creates its new history entries."""
 
     def __init__(
-        self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None, clock: ScopeClock
+        self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None, tasks: TaskTree
     ) -> None:
         self.id = "" if step is None else step.scope_id
-        self.history = ScopeHistory(attempt.journal.entries_of(self.id))
-        self.clock = clock
+        entries = sorted(attempt.journal.entries_of(self.id), key=lambda entry: entry.ended)
+        self.history = ScopeHistory(entries)
+        self.clock = tasks.clock
         # The job's code receives the outcomes of its operations in numbered batches, called turns. This is the number
         # of the latest turn that the code has received.
         self.turn = 0
@@ -127,10 +105,24 @@ class Recorder:
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
             rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)
-            self.history = ScopeHistory([*self._journal.entries_of(self.id), rewind])
+            self.history = ScopeHistory([*entries, rewind])
             self._journal.add(self._journal.put(rewind))
+        legacy = LegacyScope(self.id, entries, self._journal.legacy, self._journal.prefix, self._journal.keys)
+        self.calls = CallHistory(Names(self._key()), entries, self.history, legacy, tasks)
         if step is None:
             self._journal.forget(self.id)
+
+    def _key(self) -> str:
+        """Return the string from which the names in this scope are derived, including idempotency keys and child ids.
+
+        Do not change its format: those must stay the same when zmesh is upgraded while a job is running.
+        """
+        if self._parent is None or self._step is None:
+            return self._attempt.claim.record.uid
+        identity = self._step.identity
+        tries = (identity.legacy_name or identity.name).tries
+        key = self._journal.prefix + step_key(self._parent.id, identity.alias)
+        return f"{key} {tries}" if tries else key
 
     def position(self) -> Position:
         return self.turn, self.clock.now()
@@ -145,32 +137,28 @@ class Recorder:
         ended_ms = operation.ended_ms or runtime.wall_ms()
         step = JobStep(title, operation.kind.value, runtime.node_id, operation.began_ms, ended_ms, operation.preview)
         label = encodable(operation.label[:MAX_LABEL_CHARS])
-        name = operation.name
-        if operation.kind in LISTED and (
-            operation.legacy_name is None or operation.legacy_name.text != operation.alias
-        ):
-            self._attempt.claim.require_format_5()
+        identity = operation.identity
         # Overlapping operations must be replayed in their recorded order. That needs storage format 5.
-        if not operation.is_alone:
+        if not operation.is_alone or (operation.kind in LISTED and not has_legacy_key(identity)):
             self._attempt.claim.require_format_5()
-        if operation.is_shared:
+        if self.calls.is_shared(identity):
             self._journal.require_format_6()
         return Entry(
             step,
             data,
             outcome,
-            name.text,
-            name.tries,
-            operation.alias,
+            identity.name.text,
+            identity.name.tries,
+            identity.alias,
             self.id,
             label,
             operation.began,
-            changes=operation.changes,
-            spelling=operation.spelling_digest,
-            digest=name.digest,
-            occurrence=0 if operation.namesakes is None else name.occurrence,
-            origin=operation.origin,
-            checksums=tuple(operation.checksums.values()),
+            changes=b"" if operation.changes is None else operation.changes.data,
+            spelling=identity.spelling,
+            digest=identity.name.digest,
+            occurrence=identity.name.occurrence if self.calls.has_origins else 0,
+            origin=identity.origin,
+            checksums=identity.checksums,
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
         )
 
@@ -218,7 +206,38 @@ class Recorder:
         operation.opened = replace(self.entry(operation, EntryOutcome.OPEN, data), ended=self.position())
         self._journal.add(self.put(operation.opened))
 
+    def note_start(self, operation: JobOperation) -> None:
+        """Record the start of an operation if timing may have decided that it runs.
+
+        For example, a job may run a step only because a timeout expired. A replay must take the same branch, because
+        the step may already have had side effects.
+        """
+        is_raced = self.note_wakeups() or self.calls.is_shared(operation.identity)
+        if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
+            self.note_open(operation, b"")
+            self._journal.add_barrier()
+
+    def count(self, operation: JobOperation) -> None:
+        """Count the operation toward ``MAX_STEPS`` before it runs. Raises ``MessageTooLarge`` at the limit."""
+        if operation.kind in LISTED and not operation.is_counted:
+            self._journal.check_room(0, is_new_step=True)
+            self._journal.count_step()
+            operation.is_counted = True
+
+    def discard(self, operation: JobOperation) -> None:
+        """Supersede the output of an operation that has no result, and stop counting the operation."""
+        self._attempt.output.supersede_step(operation.scope_id)
+        if operation.is_counted and not (operation.opened and operation.opened.is_listed):
+            self._journal.count_step(-1)
+            operation.is_counted = False
+
     def note_abandoned(self, operation: JobOperation, position: Position) -> None:
+        if operation.entry is not None and operation.entry.outcome is EntryOutcome.RESULT:
+            self.history.add_late(operation.entry)
+        else:
+            self.discard(operation)
+        if operation.changes is not None:
+            operation.changes.record()
         data = BY_CANCEL if self._attempt.claim.is_cancelled else b""
         entry = self.entry(operation, EntryOutcome.ABANDONED, data)
         self._journal.add_barrier(self.put(replace(entry, ended=position)))
@@ -234,8 +253,13 @@ class Recorder:
         self.clock.move_to(mark.ended[1])
         self._journal.add_barrier(self.put(mark))
 
-    def note_failure(self, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
+    def note_failure(
+        self, operation: JobOperation, error: BaseException, position: Position, outcome: EntryOutcome
+    ) -> None:
         """Remember the history position at which an operation failed or was abandoned, for use by ``rewind``."""
+        release_locals(error)
+        if operation.kind is OperationKind.STEP:
+            self.calls.give_back(operation.identity)
         self._failures.append((position, outcome))
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
 

@@ -1,0 +1,96 @@
+"""Which differences between two arguments make them different calls."""
+
+import dataclasses
+import datetime
+import email.utils
+import uuid
+from collections import namedtuple
+
+import pytest
+
+from zmesh.functions.plain_values import MAX_TEXT_CHARS, WILDCARD, agree, plain_checksum
+
+TIMES = (
+    datetime.datetime(2026, 12, 30, 7, 0, 0, 0, datetime.UTC),
+    datetime.datetime(2027, 5, 3, 19, 41, 7, 123, datetime.timezone(datetime.timedelta(hours=2))),
+)
+FORMATS = (
+    *("%c", "%x %X", "%d.%m.%Y %H:%M", "%A, %B %d, %Y at %I:%M %p", "%d %b %Y", "%Y/%m/%d", "%Y%m%dT%H%M%SZ"),
+    *("%Y%m%d_%H%M%S", "%H:%M", "%A"),
+)
+Point = namedtuple("Point", ["x", "y"], defaults=[0])  # noqa: PYI024  # it needs no types
+
+
+@dataclasses.dataclass
+class Message:
+    text: str
+    sent: object = None
+
+
+def is_alike(*values):
+    return len({plain_checksum(0, value) for value in values}) == 1
+
+
+@pytest.mark.parametrize(
+    "stamp",
+    [
+        *(lambda time, form=form: f"It is {time:{form}}. Be brief." for form in FORMATS),
+        str,
+        datetime.datetime.isoformat,
+        datetime.datetime.timestamp,
+        email.utils.format_datetime,
+        lambda time: int(time.timestamp()) * 10**9,
+        lambda time: time.minute + 1 / 3,
+        lambda time: [{"first": Message("Hello", time)}, {time}, Point(time)],
+        lambda time: uuid.uuid5(uuid.NAMESPACE_URL, str(time)),
+        lambda time: f"run-{uuid.uuid5(uuid.NAMESPACE_URL, str(time))}-0",
+        lambda time: f"call_{uuid.uuid5(uuid.NAMESPACE_URL, str(time)).hex}",
+        lambda time: {"X-Amz-Signature": time.minute, "apiKey": time.minute},
+        lambda time: f"{time} {'text ' * MAX_TEXT_CHARS}",
+    ],
+)
+def test_timestamps_random_ids_and_credentials_do_not_count(stamp):
+    assert is_alike(*map(stamp, TIMES))
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        (17, 42),
+        (10.5, 10.25),
+        (59.913868, 59.913869),
+        (4111111111111111, 4111111111111112),
+        ("order 17 at 07:00", "order 42 at 07:00"),
+        ("ch_3MmlLrLkdIwHu7ix0snN0B15", "ch_3MmlLrLkdIwHu7ix0snN0B16"),
+        ("507f1f77bcf86cd799439011", "507f1f77bcf86cd799439012"),
+        ("2027-01-05", "2027-01-06"),
+        ("14:30", "15:30"),
+        ("Monday", "Friday"),
+        (datetime.date(2027, 1, 5), datetime.date(2027, 1, 6)),
+        ({"page_token": "a"}, {"page_token": "b"}),
+        ({"a": 1}, {"b": 1}),
+        ([1, 2], [2, 1]),
+        ({1}, {2}),
+        (Message("a"), Message("b")),
+        (b"a", b"b"),
+    ],
+    ids=str,
+)
+def test_other_values_count(values):
+    assert not is_alike(*values)
+
+
+def test_a_new_field_with_a_default_does_not_count():
+    assert is_alike(Message("a"), dataclasses.make_dataclass("Message", ["text"])("a"))
+    assert is_alike(Point(1), namedtuple("Point", "x")(1))  # noqa: PYI024  # as above
+
+
+def test_a_value_that_cannot_be_serialized_agrees_with_any_other():
+    assert plain_checksum(0, object()) == WILDCARD
+    assert agree([5, WILDCARD], [5, 6])
+    assert not agree([5, WILDCARD], [6, 6])
+    assert not agree([5], [5, 6])
+
+
+def test_the_stored_checksums_never_change():
+    assert plain_checksum("order", [17, {"note": f"at {TIMES[0]}"}, Message("a"), {2.5}]) == 17427358731765120612

@@ -1,0 +1,106 @@
+"""The rules of the storage formats 3 to 5. Stored jobs still need them, and so do the older workers of a mesh."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Sequence
+from typing import Final
+
+import msgspec
+
+from zmesh.functions.jobs.replay.history import NEVER, Entry, EntryOutcome, OperationKind, step_key
+from zmesh.functions.jobs.replay.names import CallIdentity
+from zmesh.state.strong.access_check import JOB_STEP
+
+# These bytes keep workers older than zmesh 0.6 from running a job that uses storage format 6. Such a worker can see the
+# job after an older caller retries it. The worker does not check the format number, but does decline a job whose stored
+# argument defaults are invalid. So these bytes are written in front of the real defaults, and declare a default for an
+# argument that does not exist.
+#
+# ``[:-1]`` removes the final None, so that the job's real defaults can be appended as the array's last item.
+FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
+    [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
+)[:-1]
+
+
+def needs_format_5(entry: Entry) -> bool:
+    return entry.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
+
+
+def needs_format_6(entry: Entry) -> bool:
+    return bool(entry.changes) or entry.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
+
+
+def has_legacy_key(identity: CallIdentity) -> bool:
+    """Whether a worker of the formats 3 and 4 would find the result of this call."""
+    return identity.legacy_name is not None and identity.legacy_name.text == identity.alias
+
+
+class LegacyResults:
+    """Holds the step results that an older zmesh stored (formats 3 and 4), until they are replayed.
+
+    These formats record only successes. So a missing result does not prove that the job's code has changed: the step
+    may simply have failed. The replay reports changed code only if the same function has an unused result, which
+    suggests that the step's arguments have changed.
+    """
+
+    def __init__(self) -> None:
+        # This is true once an entry has been added, even after all entries have been replayed.
+        self.has_any = False
+        self._by_key: dict[str, Entry] = {}
+        # This maps a step's title to the number of its results that await replay. Nested steps are not counted.
+        self._titles: Counter[str] = Counter()
+
+    def add(self, key: str, entry: Entry, revision: int) -> None:
+        self.has_any = True
+        alias = key.removeprefix(JOB_STEP)
+        scope = "." if alias.startswith(".") else ""
+        # Make the position negative, so that this entry sorts before all entries of storage format 5 or later.
+        position = entry.step.ended_ms - NEVER[0], revision
+        self._by_key[key] = msgspec.structs.replace(
+            entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
+        )
+        if not scope and entry.step.kind == OperationKind.STEP:
+            self._titles[entry.step.name] += 1
+
+    def find(self, key: str) -> Entry | None:
+        return self._by_key.get(key)
+
+    def consume(self, entry: Entry) -> None:
+        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == OperationKind.STEP:
+            self._titles[entry.step.name] -= 1
+
+    def has_step(self, title: str) -> bool:
+        return self._titles[title] > 0
+
+    def unreplayed(self) -> list[Entry]:
+        """Return the top-level entries that have not been replayed yet, except for sleeps."""
+        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != OperationKind.SLEEP]
+
+
+class LegacyScope:
+    """Finds the results of one job or step under the keys of the formats 3 and 4, and gives new results such keys."""
+
+    def __init__(
+        self, scope: str, entries: Sequence[Entry], results: LegacyResults, prefix: str, stored_keys: Container[str]
+    ) -> None:
+        # Only format 6 records which task made each call. In a scope that began earlier, calls count by their order.
+        self.has_origins = not results.has_any and all(entry.occurrence for entry in entries if entry.alias)
+        self._scope = scope
+        self._results = results
+        self._prefix = prefix
+        self._stored_keys = stored_keys
+        self._aliases = {entry.name: entry.alias for entry in entries}
+        self._owners = {entry.alias: entry.name for entry in entries}
+
+    def find(self, identity: CallIdentity, *, is_shared: bool) -> tuple[str, Entry | None]:
+        """Return the alias for a call that has no entry of format 5 or later, and its older result, if there is one."""
+        name = identity.name.text
+        if identity.legacy_name is None:
+            return name, None
+        alias = self._aliases.get(name) or identity.legacy_name.text
+        key = step_key(self._scope, alias)
+        entry = self._results.find(key)
+        is_taken = entry is None and self._prefix + key in self._stored_keys
+        is_taken = is_taken or (is_shared and self._owners.get(alias, name) != name)
+        return name if is_taken else alias, entry

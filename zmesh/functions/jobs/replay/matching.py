@@ -1,0 +1,376 @@
+"""Decides which recorded call a call repeats. A recorded outcome must go only to the call that produced it."""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.functions.jobs.replay.history import Entry, ScopeHistory
+from zmesh.functions.jobs.replay.legacy import LegacyScope
+from zmesh.functions.jobs.replay.names import POSITION_BYTES, Call, CallIdentity, CallOrigin, Name, Names, name_of
+from zmesh.functions.jobs.replay.timing.tasks import ScopeTask, TaskTree
+from zmesh.functions.plain_values import agree
+
+# An entry whose checksums begin with this one goes only to a call with exactly the recorded arguments.
+EXACT: Final = (1,)
+
+
+class Likeness(enum.IntEnum):
+    """How the arguments of a call compare with those of a recorded call."""
+
+    SAME = 0
+    # They differ only in timestamps and random ids.
+    ALIKE = 1
+    # They may differ in anything that a deploy is allowed to change.
+    CHANGED = 2
+    # This is another call, which must not get the recorded outcome.
+    OTHER = 3
+
+
+class Match(NamedTuple):
+    """What the history has for a call."""
+
+    identity: CallIdentity
+    entry: Entry | None
+    opened: Entry | None
+    # This is the result of an earlier try that finished too late, for example after a timeout.
+    late: Entry | None = None
+    # This is the call's own entry, if the replay has already given it to another call. It is now marked as ``EXACT``.
+    misdelivered: Entry | None = None
+
+
+class _Recorded(NamedTuple):
+    origin: CallOrigin
+    checksums: tuple[int, ...]
+
+
+class _Retry(NamedTuple):
+    """A failed or abandoned step, whose name is reserved for its next try."""
+
+    name: Name
+    failed: CallIdentity
+    # This is the number of tasks that had been created when the step failed. It is used to recognize newer tasks.
+    tasks: int
+
+
+class CallHistory:
+    """Gives each call of one job or step its identity, and finds the history entries of an identity."""
+
+    def __init__(
+        self, names: Names, entries: Sequence[Entry], history: ScopeHistory, legacy: LegacyScope, tasks: TaskTree
+    ) -> None:
+        self.names = names
+        self.has_origins = legacy.has_origins
+        self._history = history
+        self._legacy = legacy
+        self._tasks = tasks
+        # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
+        self._digests: dict[bytes, set[bytes]] = {}
+        # These entries went to calls with other timestamps or ids. The keys are their digests and hashes of arguments.
+        self._inexact: dict[tuple[bytes, bytes], Entry] = {}
+        by_digest: dict[bytes, list[Entry]] = {}
+        for entry in sorted(entries, key=lambda entry: (entry.occurrence, entry.tries)):
+            if entry.spelling:
+                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
+            if entry.occurrence and self.has_origins:
+                by_digest.setdefault(entry.digest, []).append(entry)
+        self._namesakes = {digest: Namesakes(digest, each, history) for digest, each in by_digest.items()}
+
+    def _namesakes_of(self, digest: bytes) -> Namesakes:
+        if digest not in self._namesakes:
+            self._namesakes[digest] = Namesakes(digest, (), self._history)
+        return self._namesakes[digest]
+
+    def identify(self, call: Call, task: ScopeTask) -> CallIdentity:
+        """Return the identity of a call. It has no name yet if it is unclear which recorded call it repeats."""
+        digest = self.names.digest_of(b"5 " + call.identity)
+        spelling = b"" if call.spelling is None else self.names.digest_of(call.spelling)
+        # A deploy may have changed a default, and so the digest. The call is then recognized by how it is written.
+        if digest not in self._digests.get(spelling, [digest]):
+            digest = min(self._digests[spelling])
+        namesakes = self._namesakes_of(digest)
+        origin = CallOrigin()
+        if self.has_origins:
+            origin = namesakes.next_origin(task.path, call.fingerprint and self.names.digest_of(call.fingerprint))
+        legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
+        identity = CallIdentity(call, Name(digest, "", 0), origin, spelling, legacy_name)
+        return identity._replace(name=namesakes.take(identity, task.number) or identity.name)
+
+    def identify_key(self, call: Call, task: ScopeTask, *, is_alone: bool) -> CallIdentity:
+        """Return the identity of a request for an idempotency key. Its name is the key."""
+        namesakes = self._namesakes_of(self.names.digest_of(call.identity))
+        identity = CallIdentity(call, Name(namesakes.digest, "", 0), CallOrigin(task.path))
+        # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless all
+        # tasks are idle, choose a brand-new key, because another task may still need its old key.
+        name = None if is_alone else namesakes.take(identity, task.number)
+        if name is None:
+            name = namesakes.take_next(identity) if is_alone or self._tasks.is_idle else namesakes.take_new()
+        return identity._replace(name=name)
+
+    def is_shared(self, identity: CallIdentity) -> bool:
+        """Whether another task of the same job or step makes an identical call."""
+        return self._namesakes[identity.name.digest].is_shared
+
+    def may_repeat(self, identity: CallIdentity) -> bool:
+        """Whether the call may repeat a recorded call that has not been replayed yet."""
+        return self._namesakes[identity.name.digest].may_repeat(identity)
+
+    def give_back(self, identity: CallIdentity) -> None:
+        """Let the next try of a failed or abandoned step have the step's names. ``Names.give_back`` says why."""
+        if identity.name.text:
+            self._namesakes[identity.name.digest].give_back(identity, self._tasks.created)
+        if identity.legacy_name is not None:
+            self.names.give_back(identity.legacy_name)
+
+    def find(self, identity: CallIdentity) -> Match:
+        """Return the entries of a call, and its identity with the final names. A call without a name is a new one."""
+        namesakes = self._namesakes[identity.name.digest]
+        name = identity.name if identity.name.text else namesakes.take_new()
+        identity = identity._replace(name=name)
+        if namesakes.is_shared and identity.legacy_name and identity.legacy_name.tries != name.tries:
+            # The legacy name would treat this call as a retry of another task's failed call.
+            identity = identity._replace(legacy_name=None)
+        entry = self._history.find(identity.of_try)
+        opened = self._history.find_open(identity.of_try)
+        known = entry or opened
+        if known is None:
+            alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
+        else:
+            alias = known.alias
+        identity = identity._replace(alias=alias)
+        if entry is not None and self.has_origins and self._history.is_late(entry):
+            return Match(identity, None, opened, late=entry)
+        return Match(identity, entry, opened, misdelivered=self._check_inexact(identity, entry))
+
+    def _check_inexact(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
+        """Detect that an id in a call's arguments was not random: a later call has exactly the recorded arguments."""
+        arguments = identity.origin.arguments
+        # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
+        if not identity.call.binding or len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):
+            return None
+        if entry is not None:
+            self._inexact[entry.digest, entry.origin.arguments] = entry
+        own = self._inexact.get((identity.name.digest, arguments))
+        return None if own is None else replace(own, checksums=EXACT + own.checksums)
+
+    def match(self, unnamed: Sequence[CallIdentity], entry: Entry | None) -> tuple[CallIdentity, Name] | None:
+        """Choose the call in ``unnamed`` that repeats ``entry``, and return it with its name, or return None.
+
+        If ``entry`` is None, any unused history entry can match.
+        """
+        for digest in dict.fromkeys(identity.name.digest for identity in unnamed):
+            if entry is not None and entry.digest != digest:
+                continue
+            namesakes = self._namesakes[digest]
+            waiting = [identity for identity in unnamed if identity.name.digest == digest]
+            unclaimed = namesakes.unclaimed()
+            recorded_arguments = {origin.arguments for origin in unclaimed.values()}
+            # A retried job may call a step with new arguments on purpose. Such a call must not get a result that was
+            # recorded for other arguments.
+            may_differ = entry is not None or not namesakes.is_stable or bool(self._history.required)
+            for name, recorded in unclaimed.items():
+                if entry is not None and name.text != entry.name:
+                    continue
+                calls: dict[Likeness, list[CallIdentity]] = {likeness: [] for likeness in Likeness}
+                for identity in waiting:
+                    arguments = identity.origin.arguments
+                    if arguments == recorded.arguments or (may_differ and arguments not in recorded_arguments):
+                        calls[namesakes.compare(name, identity)].append(identity)
+                best = self._best_match(recorded.task, calls)
+                if best is not None:
+                    return best, namesakes.claim(name, best)
+        return None
+
+    def _best_match(self, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> CallIdentity | None:
+        """Choose which of the waiting calls repeats a recorded call of ``task``, or None if there is no clear winner.
+
+        The most similar arguments win, even if another task has them, because tasks that share a queue may take
+        different items in each attempt. Then the same task wins, and then the same position in the task tree.
+        """
+        owner = self._tasks.running.get(task)
+        own = {likeness: [each for each in calls[likeness] if each.origin.task == task] for likeness in calls}
+        is_owner_waiting = any(own.values())
+        # The task that made the recorded call may still repeat it. Choose no match while that task is busy.
+        if owner is not None and not owner.is_idle and not is_owner_waiting:
+            return None
+        has_owner = bool(task) and (owner is not None or task in self._tasks.ended)
+        alike = calls[Likeness.ALIKE] if is_owner_waiting or not has_owner else []
+        best = calls[Likeness.SAME] or alike or (own if has_owner else calls)[Likeness.CHANGED]
+        same_position = [each for each in best if each.origin.task[-POSITION_BYTES:] == task[-POSITION_BYTES:]]
+        best = [each for each in best if each.origin.task == task] or same_position or best
+        return best[0] if len({each.origin.task for each in best}) == 1 else None
+
+
+class Namesakes:
+    """Assigns a distinct name to each of a job's calls with one digest, such as the same step called by several tasks.
+
+    The tasks may run in a different order in each attempt, so numbering the calls in order would not work. Instead, the
+    job's history stores each name with the ``CallOrigin`` of its call. On replay, the call with the same origin gets
+    that name. If no call has that origin, ``CallHistory.match`` picks the most similar call.
+    """
+
+    def __init__(self, digest: bytes, entries: Iterable[Entry], history: ScopeHistory) -> None:
+        self.digest = digest
+        # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
+        # assumed not to vary between attempts.
+        self.is_stable = False
+        # This says how the last replayed call differed from the history, if it came from the recorded task. The next
+        # one probably differs in the same way, for example by a timestamp.
+        self._usual = Likeness.SAME
+        self._occurrence = 0
+        self._retries: list[_Retry] = []
+        self._recorded: dict[Name, _Recorded] = {}
+        # This indexes the names of the calls in the job's history, by (task id, call number within the task).
+        self._by_call: dict[tuple[bytes, int], Name] = {}
+        # This counts the calls that each task has made in this attempt.
+        self._calls: dict[bytes, int] = {}
+        for entry in entries:
+            name = Name(digest, entry.name, entry.tries, entry.occurrence)
+            self._by_call.setdefault((entry.origin.task, entry.origin.ordinal), name)
+            # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
+            # arguments. So those are the ones to compare.
+            outcome = history.find(entry.of_try) or entry
+            self._recorded[name] = _Recorded(
+                entry.origin._replace(arguments=outcome.origin.arguments), outcome.checksums
+            )
+            self._recorded.setdefault(name._replace(tries=0), self._recorded[name])
+        self._checksums = {recorded.checksums for recorded in self._recorded.values()}
+        self._recorded_tasks = {task for task, _ in self._by_call}
+        self._all_tasks = set(self._recorded_tasks)
+        # These are the names of the calls in the job's history that have not been replayed yet, by task id.
+        self._unclaimed: dict[bytes, deque[Name]] = {}
+        for name, recorded in self._recorded.items():
+            if not name.tries:
+                self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
+
+    @property
+    def is_shared(self) -> bool:
+        return len(self._all_tasks) > 1
+
+    def next_origin(self, task: bytes, arguments: bytes) -> CallOrigin:
+        ordinal = self._calls.get(task, 0)
+        self._calls[task] = ordinal + 1
+        return CallOrigin(task, arguments, ordinal)
+
+    def compare(self, name: Name, identity: CallIdentity) -> Likeness:
+        """Compare a call with the recorded call ``name``.
+
+        Plain arguments may change only in a call of the same task, and only where their checksums are not binding.
+        """
+        origin, recorded = self._recorded[name]
+        checksums = identity.checksums
+        binding = identity.call.binding
+        is_same = origin.arguments == identity.origin.arguments
+        if is_same and (not (binding and recorded) or recorded[:1] == EXACT or agree(recorded, checksums)):
+            return Likeness.SAME
+        # zmesh 0.6 has recorded no checksums.
+        if not recorded:
+            return Likeness.CHANGED
+        if agree(recorded, checksums):
+            return Likeness.ALIKE
+        may_change = origin.task == identity.origin.task and agree(recorded[:binding], checksums[:binding])
+        if binding:
+            # A prompt may have changed, but not into the prompt of another recorded call.
+            may_change = may_change and checksums not in self._checksums
+        else:
+            # If only one task uses an explicit id, a deploy may also have replaced that task.
+            may_change = may_change or len(self._recorded_tasks) == len(self._calls) == 1
+        return Likeness.CHANGED if may_change else Likeness.OTHER
+
+    def _fits(self, name: Name, identity: CallIdentity) -> bool:
+        return self.compare(name, identity) is not Likeness.OTHER
+
+    def take(self, identity: CallIdentity, task_number: int) -> Name | None:
+        """Return the name that identifies a call in the job's history.
+
+        Returns None if it is not yet clear whether the call is new or repeats a call from an earlier attempt.
+        """
+        origin = identity.origin
+        self._all_tasks.add(origin.task)
+        own = self._unclaimed.get(origin.task, ())
+        recorded = self._by_call.get((origin.task, origin.ordinal))
+        if recorded is not None and recorded in own and self._fits(recorded, identity):
+            return self._claim_if_certain(recorded, identity)
+        for retry in self._retries:
+            # Check whether this call retries a failed step. A retry usually comes from the same task. It can also come
+            # from a new task, as with ``wait_for``, but must then have the same arguments.
+            failed = retry.failed
+            is_next_task = task_number > retry.tasks and origin.arguments == failed.origin.arguments
+            is_other_call = (
+                identity.call.binding and origin.arguments and not agree(failed.checksums, identity.checksums)
+            )
+            if (origin.task == failed.origin.task or is_next_task) and not is_other_call:
+                self._retries.remove(retry)
+                return retry.name
+        # There is no exact match, so try this task's oldest recorded call that has not been replayed. It can be the
+        # same call with another ``ordinal``, because a retried job does not repeat the calls that failed.
+        #
+        # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
+        # call was interrupted, so it must run again.
+        oldest = next((name for name in own if self._fits(name, identity)), None)
+        if oldest is not None and (recorded is not None or self._recorded[oldest].origin.ordinal < origin.ordinal):
+            return self._claim_if_certain(oldest, identity)
+        return None if self._unclaimed else self.take_new()
+
+    def _claim_if_certain(self, name: Name, identity: CallIdentity) -> Name | None:
+        """Assign the recorded ``name`` to a call. Returns None if the name may belong to another call."""
+        origin = identity.origin
+        likeness = self.compare(name, identity)
+        is_certain = likeness is Likeness.SAME or not (origin.task or self.is_shared)
+        if likeness <= self._usual and not (is_certain or self.is_stable):
+            # The arguments seem to change with each attempt. Accept them unless they match another recorded call,
+            # because returning None leaves the match to ``Driver``, which may first wait for several seconds.
+            is_certain = all(each.origin.arguments != origin.arguments for each in self._recorded.values())
+        return self.claim(name, identity) if is_certain else None
+
+    def take_new(self) -> Name:
+        while True:
+            self._occurrence += 1
+            name = name_of(self.digest, self._occurrence)
+            if name not in self._recorded:
+                return name
+
+    def take_next(self, identity: CallIdentity) -> Name:
+        """Return the unused name with the next ``occurrence``, even if another task had it in an earlier attempt."""
+        unclaimed = self.unclaimed()
+        while True:
+            self._occurrence += 1
+            name = name_of(self.digest, self._occurrence)
+            if name in unclaimed:
+                return self.claim(name, identity)
+            if name not in self._recorded:
+                return name
+
+    def claim(self, name: Name, identity: CallIdentity) -> Name:
+        recorded = self._recorded[name].origin
+        likeness = self.compare(name, identity)
+        self.is_stable = self.is_stable or likeness is Likeness.SAME
+        self._usual = likeness if recorded.task == identity.origin.task else Likeness.SAME
+        self._unclaimed[recorded.task].remove(name)
+        if not self._unclaimed[recorded.task]:
+            del self._unclaimed[recorded.task]
+        return name
+
+    def give_back(self, failed: CallIdentity, tasks: int) -> None:
+        """Reserve the name of a failed or abandoned step for the step's next try.
+
+        ``tasks`` is the number of tasks created so far. Of those tasks, only the step's caller can reuse the name. This
+        keeps the others from receiving a result that was meant for that caller.
+        """
+        next_try = failed.name._replace(tries=failed.name.tries + 1)
+        recorded = self._recorded.get(next_try)
+        if recorded is None:
+            self._retries.append(_Retry(next_try, failed, tasks))
+        else:
+            self._unclaimed.setdefault(recorded.origin.task, deque()).appendleft(next_try)
+
+    def may_repeat(self, identity: CallIdentity) -> bool:
+        return any(self._fits(name, identity) for own in self._unclaimed.values() for name in own)
+
+    def unclaimed(self) -> dict[Name, CallOrigin]:
+        names = sorted((name for own in self._unclaimed.values() for name in own), key=lambda name: name.occurrence)
+        return {name: self._recorded[name].origin for name in names}

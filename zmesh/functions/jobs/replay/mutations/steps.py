@@ -1,0 +1,65 @@
+"""``StepChanges``: connects the watch on a step's arguments with the job's history."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from zmesh.functions.jobs.replay.attempt import AttemptContext
+from zmesh.functions.jobs.replay.history import Entry, EntryOutcome
+from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
+from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable
+from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
+
+
+class StepChanges:
+    """Encodes one operation's changes to arguments, and restores them. It blocks the job if it cannot."""
+
+    def __init__(self, attempt: AttemptContext, label: str, watch: ArgumentWatch) -> None:
+        self.watch = watch
+        self.data = b""
+        self._attempt = attempt
+        self._label = label
+
+    def _room(self, outcome_bytes: int) -> int:
+        """Return how many bytes the changes may have. Half of ``MAX_DATA_BYTES`` is reserved for results."""
+        return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._attempt.journal.data_bytes)
+
+    def record(self, outcome_bytes: int = 0) -> None:
+        self.data = self.watch.record(self._room(outcome_bytes))
+
+    def finish(self, outcome_bytes: int) -> None:
+        self.data = self.watch.finish(self._room(outcome_bytes))
+
+    def update(self, entry: Entry) -> Entry | None:
+        """Return a new version of a finished step's entry, or None if the entry has all changes.
+
+        A concurrent step may have modified a shared argument while the entry was being written.
+        """
+        self.record(len(entry.data))
+        if self.data and entry.outcome is EntryOutcome.RESULT:
+            self.watch.advance()
+        return None if self.data == entry.changes else replace(entry, changes=self.data)
+
+    def restore(self, entry: Entry | None) -> None:
+        if entry is None or not entry.changes:
+            return
+        try:
+            self.watch.restore(entry.changes)
+        except Unrestorable as error:
+            self._attempt.block_unless_unblocked(
+                f"the replay cannot restore the changes that the step {self._label} has made to its arguments: "
+                f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
+            )
+        # Keep concurrent steps from recording the same argument changes again. Skip this if the step failed: a retry
+        # may delete its history entry, and the changes would then be recorded nowhere.
+        if entry.outcome is EntryOutcome.RESULT:
+            self.watch.advance()
+
+    def prepare_run(self, opened: Entry | None) -> None:
+        """Restore the changes of an interrupted try, which ``opened`` records, before the step runs."""
+        if self.watch.is_entangled:
+            self._attempt.block_unless_unblocked(
+                f"the step {self._label} has to run again, but it shares an argument with a concurrent step, and "
+                "may already have changed it. Give each step its own object, or unblock the job to run the step anyway"
+            )
+        self.restore(opened)
