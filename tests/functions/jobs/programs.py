@@ -11,10 +11,13 @@ import contextvars
 import dataclasses
 import datetime
 import random
+import time
 import zlib
 from collections import Counter, namedtuple
 from contextlib import suppress
 from itertools import count
+
+import httpx
 
 import zmesh
 
@@ -177,6 +180,16 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
     async def ship(seed: int, label: str, priority: int = version) -> str:
         return await renamed_act(seed, label)
 
+    @zmesh.as_step
+    async def tool(seed: int, label: str, prompt: str, priority: int = version) -> str:
+        return await renamed_act(seed, label)
+
+    async def answer(request):
+        _, seed, label = request.url.path.split("/", 2)
+        return httpx.Response(200, text=await renamed_act(int(seed), label))
+
+    client = httpx.AsyncClient(transport=zmesh.step_transport(httpx.MockTransport(answer)), trust_env=False)
+
     async def fail(order) -> None:
         await act(order)
         raise Declined(order.label)
@@ -221,12 +234,21 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
             self.world.seen.add(label)
 
         async def step(self, _node, label):
+            """All tools of a program share one id, and so do all requests. Their prompts differ in each attempt."""
             order = self.order(label)
             route = route_class(datetime.UTC)
-            if is_new:
-                self.saw(await self.context.step(act, route=route, order=order, is_urgent=False))
+            prompt = f"It is {time.time_ns()}."
+            way = random.Random(f"{self.seed} {label} way").choice(["step", "step", "tool", "request"])
+            if way == "tool":
+                reply = await tool(self.seed, label, prompt)
+            elif way == "request":
+                reply = (await client.post(f"http://127.0.0.1/{self.seed}/{label}", json={"prompt": prompt})).text
+            elif is_new:
+                reply = await self.context.step(act, route=route, order=order, is_urgent=False)
             else:
-                self.saw(await self.context.step(act, order, route))
+                reply = await self.context.step(act, order, route)
+            assert reply == label
+            self.saw(reply)
 
         async def default(self, _node, label):
             """It passes what is the default in only one version."""
