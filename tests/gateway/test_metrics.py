@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmesh
 from tests.gateway.support.gateways import gateway, new_token, shown
-from tests.support.real_meshes import Mesh, agents, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, POLL_S, Mesh, agents, in_loop, node_of, until
 from zmesh.base.model import now_ms
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
@@ -47,6 +47,34 @@ async def test_a_problem_is_a_metric_for_as_long_as_it_lasts(tmp_path: Path) -> 
         assert collected(a)["zmesh_problems inbox_full"] == 1
         incidents.end(zmesh.IncidentKind.INBOX_FULL, source="a")
         assert "zmesh_problems inbox_full" not in collected(a)
+
+
+@in_loop
+async def test_a_node_exports_the_role_the_problems_and_the_files_of_its_store_node(tmp_path: Path) -> None:
+    async def scraped(network: zmesh.AgentNetwork) -> dict[str, float]:
+        return samples(metrics.exposition(network, "", await metrics.counted_jobs(network))[0])
+
+    async with Mesh(tmp_path) as mesh:
+        store = await mesh.node("desk/store")
+        await store.state.strong("plan").put(b"go")
+        node = await mesh.node("desk")
+        stranger = await mesh.node("attic", voter=False)
+        await node.state.strong("plan").get()
+        for kind in (zmesh.IncidentKind.STRONG_DAMAGED, zmesh.IncidentKind.DISK_FULL):
+            node_of(store).plane.runtime.incidents.begin(kind, source="desk/store", reason="planted")
+        node_of(node).plane.runtime.incidents.begin(zmesh.IncidentKind.DISK_FULL, source="desk", reason="planted")
+        async with asyncio.timeout(PATIENCE_S):
+            found = await scraped(node)
+            while not found["zmesh_strong_members leader"]:  # On a busy machine, a scrape can time out.
+                await asyncio.sleep(POLL_S)
+                found = await scraped(node)
+        assert not node.statistics().is_strong_leader
+        assert (found["zmesh_problems strong_damaged"], found["zmesh_problems disk_full"]) == (1, 1)
+        assert found["zmesh_disk_bytes strong_store"] > 0
+        assert (await scraped(stranger))["zmesh_strong_members leader"] == 0
+        await store.leave_network()
+        await until(lambda: "desk/store" not in [each.node_id for each in node.registry.records_up()], "it has left")
+        assert "zmesh_problems strong_damaged" not in await scraped(node)
 
 
 @in_loop

@@ -11,16 +11,19 @@ import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from zmesh import AgentNetwork, JobCounts, JobState
 from zmesh.base.extras import install_advice
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import NodeStatus, now_ms
+from zmesh.base.model import STORE_NODE, NodeStatus, now_ms
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.statistics import Counters, Durations, Statistics
+from zmesh.base.records import NodeRecord
+from zmesh.base.statistics import Counters, Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
 from zmesh.node.network import node_of
@@ -43,6 +46,7 @@ except ModuleNotFoundError:
 # A scrape from another thread waits this long for the event loop. Prometheus gives up after 10 s.
 LOOP_TIMEOUT_S: Final = 5.0
 # If the Raft store does not answer within this time, the scrape omits the job counts.
+# The store node of the machine gets the same time to report its state.
 JOBS_TIMEOUT_S: Final = 2.0
 # Job metrics are exported for at most this many functions.
 MAX_FUNCTIONS: Final = 200
@@ -88,19 +92,36 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "Event-loop lag."),
 }
+# A store node has no gateway, so the other nodes of its machine export its state. This has its latest report to each.
+_store_reports: Final[WeakKeyDictionary[AgentNetwork, NodeActivity]] = WeakKeyDictionary()
 
 
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
     """Return the mesh's job counts, or an empty list if the Raft store does not answer.
 
-    This also updates the cached size of the store, for the metric ``zmesh_store_bytes``.
+    This also updates the other metrics that need a request: the size of the store, and the role and the problems of
+    the process that runs this machine's Raft replica for ``zmesh-node --agent``.
     """
+    await _ask_store_node(network)
     try:
         async with asyncio.timeout(JOBS_TIMEOUT_S):
             await network.state.strong_usage()
             return await network.jobs.counts()
     except (NetworkError, TimeoutError):
         return []
+
+
+async def _ask_store_node(network: AgentNetwork) -> None:
+    with suppress(NetworkError):
+        if (record := _store_node(network)) is not None:
+            _store_reports[network] = await network.activity(record.node_id, JOBS_TIMEOUT_S)
+            return
+    _store_reports.pop(network, None)
+
+
+def _store_node(network: AgentNetwork) -> NodeRecord | None:
+    name = f"{network.node_id.partition('/')[0]}/{STORE_NODE}"
+    return next((record for record in network.registry.records_up() if record.node_id == name), None)
 
 
 def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
@@ -188,17 +209,18 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         return []
     node = {"node_id": network.node_id}
     statistics = network.statistics()
+    store = _store_reports.get(network)
     return [
         *_about(network, node),
         *_counters(statistics, node),
         *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
         *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
-        *_problems(network, node),
+        *_problems(network, store, node),
         *_refusals(network, statistics, node),
         *_audit(network, node),
         *_certificates(network, node),
         *_members(network, node),
-        *_strong_store(statistics, node),
+        *_strong_store(statistics, store, node),
         *_store_usage(network, node),
         *_jobs(jobs, node),
         *_disk(network, node),
@@ -234,10 +256,14 @@ def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metri
     yield from families.values()
 
 
-def _problems(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+def _problems(network: AgentNetwork, store: NodeActivity | None, node: Mapping[str, str]) -> Iterator[Metric]:
     """Count the ongoing problems by kind. Kinds without a problem get no series, because there are so many kinds."""
     family = GaugeMetricFamily("zmesh_problems", "Ongoing problems of the node, by kind.", labels=[*node, "kind"])
-    for kind, count in Counter(problem.kind for problem in network.problems()).items():
+    counts = Counter(problem.kind for problem in network.problems())
+    # Both nodes report some faults, such as a full disk. The union counts those once.
+    if store is not None:
+        counts |= Counter(problem.kind for problem in store.problems or ())
+    for kind, count in counts.items():
         family.add_metric([*node.values(), kind], count)
     yield family
 
@@ -343,8 +369,10 @@ def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]
         yield family
 
 
-def _strong_store(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
-    text = "The node's role in the Raft store."
+def _strong_store(statistics: Statistics, store: NodeActivity | None, node: Mapping[str, str]) -> Iterator[Metric]:
+    if store is not None and not (statistics.is_strong_leader or statistics.is_strong_follower):
+        statistics = store.statistics
+    text = "The role in the Raft store of the node, or of its machine's store node."
     family = GaugeMetricFamily("zmesh_strong_members", text, labels=[*node, "role"])
     for role in ("leader", "follower", "leaderless"):
         family.add_metric([*node.values(), role], getattr(statistics, f"is_strong_{role}"))
@@ -361,8 +389,11 @@ def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     """Yield the sizes of the node's files, and the free space on their disk."""
     home = network.config.home
     family = GaugeMetricFamily("zmesh_disk_bytes", "Size of the node's files.", labels=[*node, "content"])
-    for content, path in _files(Keystore(home, network.info().mesh), network.node_id).items():
-        family.add_metric([*node.values(), content], _size(path) + _size(path.with_name(f"{path.name}-wal")))
+    store = _store_node(network)
+    replicas = () if store is None else store.replicas or ()
+    for content, paths in _files(Keystore(home, network.info().mesh), network.node_id, replicas).items():
+        size = sum(_size(path) + _size(path.with_name(f"{path.name}-wal")) for path in paths)
+        family.add_metric([*node.values(), content], size)
     yield family
     try:
         free = shutil.disk_usage(home).free
@@ -371,16 +402,18 @@ def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     yield _gauge("zmesh_disk_free_bytes", "Free disk space in the node's data directory.", free, node)
 
 
-def _files(keystore: Keystore, node_id: str) -> dict[str, Path]:
+def _files(keystore: Keystore, node_id: str, replicas: Sequence[str]) -> dict[str, list[Path]]:
+    """Return a node's files by their content. ``replicas`` names the owners of further Raft replicas to include."""
     try:
-        state = keystore.state_files().get(node_id)
+        states = keystore.state_files()
         journal = keystore.journals().get(node_id)
     except (KeystoreError, OSError):
         return {}
-    found = {"messages": journal}
-    if state is not None:
-        found |= {"state": state.weak, "strong_store": state.strong}
-    return {content: path for content, path in found.items() if path is not None}
+    found = {} if journal is None else {"messages": [journal]}
+    if node_id in states:
+        found["state"] = [states[node_id].weak]
+        found["strong_store"] = [files.strong for name, files in states.items() if name == node_id or name in replicas]
+    return found
 
 
 def _size(path: Path) -> int:
