@@ -15,8 +15,9 @@ it execute the command itself.
 - ``hang_watchdog.py``: interrupts user code that blocks the event loop for too long.
 - ``shutdown_watchdog.py``: ends a process whose shutdown hangs in user code.
 - ``subprocesses.py``: ends the subprocesses of user code when their node exits.
+- ``debugging.py``: lets pdb read the terminal, beside the prompt and in workers.
 - ``node_log.py``: the log of ``zmesh-node``.
-- ``store_process.py``: the child process that runs the Raft replica beside ``--agent``.
+- ``store_process.py``: the process that runs the Raft replica beside ``--agent``.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.
 - ``command_server.py``: the node's side of the command socket.
 - ``framework/``: what all commands share: declaration, arguments, output, exit codes, the terminal.

@@ -31,6 +31,7 @@ from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_stack, fr
 from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 from zmesh.node.own_record import REPLACEMENT_S
+from zmesh.tools.debugging import DEBUGGER_FILES
 
 _log = logging.getLogger("zmesh.node")
 
@@ -42,7 +43,6 @@ MAX_BLOCK_S: Final = 60.0
 # After the hang timeout, the watchdog can grant blocking code extra time, in steps of this length. The watchdog needs
 # the GIL to grant each step, so code that holds the GIL for longer than this is interrupted.
 MAX_GIL_S: Final = 8.0
-DEBUGGER_FILES: Final = ("/bdb.py", "/pdb.py")
 
 
 class WorkerHung(Exception):

@@ -34,6 +34,7 @@ from zmesh.errors import ConfigurationError, InvitationError, NetworkError, Usag
 from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.command_server import serving_commands
+from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import (
     Console,
     ExitCode,
@@ -291,7 +292,8 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
         agents = [echo, *await stack.enter_async_context(running(network, program.application, stop, watchdog))]
         if stop.is_set:
             return None
-        supervisor = _supervisor(network, program, echo)
+        prompt, debuggers = map(stack.enter_context, socket.socketpair())  # for a debugger's requests for lines
+        supervisor = _supervisor(network, program, echo, debuggers)
         why_not_ready = supervisor.why_not_ready if supervisor is not None else str
         await stack.enter_async_context(serving_commands(network, echo, why_not_ready=why_not_ready))
         gateways = await _open_gateways(network, program, stack)
@@ -307,7 +309,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
             clients.mark_ready()
             _report_ready(network, program, agents, gateways, served_names(agents[1:]))
             notify_systemd("READY=1")
-        lines = stack.enter_context(_input(program.console))
+        lines = stack.enter_context(_input(program, prompt, debuggers))
         context = CommandContext(network, PROMPT_TIMEOUT_S, program.console.report, agent=echo, stop=stop.set)
         coroutines = [
             _report_changes(network, log, supervisor),
@@ -348,13 +350,13 @@ async def _run_until_stopped(
     return joining.result() if not joining.cancelled() else None
 
 
-def _supervisor(network: AgentNetwork, program: _Program, echo: Agent) -> Supervisor | None:
+def _supervisor(network: AgentNetwork, program: _Program, echo: Agent, debuggers: socket.socket) -> Supervisor | None:
     if not program.settings.has_workers:
         return None
     from zmesh.tools.workers.supervisor import Supervisor  # 'zmesh-node --help' does not import the library
 
-    has_prompt = _has_prompt(program.console)
-    return Supervisor(network, echo, program.settings, program.log, program.stop, has_prompt=has_prompt)
+    prompt = debuggers if _has_prompt(program.console) else None
+    return Supervisor(network, echo, program.settings, program.log, program.stop, prompt=prompt)
 
 
 async def _report_workers_ready(
@@ -528,13 +530,21 @@ def _accepts_input(console: Console) -> bool:
 
 
 @contextlib.contextmanager
-def _input(console: Console) -> Iterator[Lines]:
-    """The lines typed at the prompt, or with ``--json`` those of standard input."""
+def _input(program: _Program, requests: socket.socket, debuggers: socket.socket) -> Iterator[Lines]:
+    """The lines typed at the prompt, or with ``--json`` those of standard input.
+
+    Debuggers ask for lines through the pair of sockets. Their input ends with the prompt, which closes ``requests``.
+    """
+    console = program.console
     if console.as_json:
         with piped_lines(sys.stdin.fileno()) as lines:
             yield lines
     elif is_interactive(sys.stdin, sys.stdout):
-        with typed_lines(sys.stdin.fileno(), console, PROMPT) as lines:
+        with (
+            requests,
+            typed_lines(sys.stdin.fileno(), console, PROMPT, requests) as lines,
+            debugging_at_prompt(debuggers),
+        ):
             yield lines
     else:
         yield asyncio.Queue()  # standard input may belong to the script that started this program

@@ -8,6 +8,7 @@ import contextlib
 import os
 import re
 import signal
+import socket
 import termios
 import threading
 import tty
@@ -158,8 +159,13 @@ def piped_lines(descriptor: int) -> Iterator[Lines]:
 
 
 @contextlib.contextmanager
-def typed_lines(descriptor: int, console: Console, prompt: str) -> Iterator[Lines]:
-    """A queue of the lines typed at the prompt. Ctrl-D on an empty line becomes the line ``quit``."""
+def typed_lines(
+    descriptor: int, console: Console, prompt: str, requests: socket.socket | None = None
+) -> Iterator[Lines]:
+    """A queue of the lines typed at the prompt. Ctrl-D on an empty line becomes the line ``quit``.
+
+    A debugger can take a line instead, by a request that arrives on ``requests``. See ``request_line``.
+    """
     lines: Lines = asyncio.Queue()
     editor = LineEditor(prompt)
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
@@ -176,14 +182,14 @@ def typed_lines(descriptor: int, console: Console, prompt: str) -> Iterator[Line
     with _cbreak(descriptor, console.redraw):
         console.keep_below(editor.view)
         try:
-            with reading(descriptor, receive):
+            with reading(descriptor, receive, requests):
                 yield lines
         finally:
             console.keep_below(None)
 
 
 @contextlib.contextmanager
-def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]:
+def reading(descriptor: int, receive: Callable[[bytes], None], requests: socket.socket | None = None) -> Iterator[None]:
     """Call ``receive`` on the loop with the data that arrives, and with ``b""`` at the end.
 
     A thread must not use Python's own buffer of standard input: its lock would abort an interrupted program.
@@ -192,7 +198,7 @@ def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]
     wake_reader, wake_writer = os.pipe()
 
     def forward_input() -> None:
-        while data := _read(descriptor, wake_reader):
+        while data := _read(descriptor, wake_reader, requests):
             loop.call_soon_threadsafe(receive, data)
         if data is not None:
             loop.call_soon_threadsafe(receive, b"")
@@ -208,14 +214,49 @@ def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]
         os.close(wake_reader)
 
 
-def _read(descriptor: int, wake: int) -> bytes | None:
+def _read(descriptor: int, wake: int, requests: socket.socket | None) -> bytes | None:
     """Read the next bytes. Returns ``b""`` at the end, and None when woken to stop."""
-    if wake in wait_for_input((descriptor, wake)):
-        return None
+    while True:
+        readable = wait_for_input((descriptor, wake) if requests is None else (descriptor, wake, requests.fileno()))
+        if wake in readable:
+            return None
+        if requests is None or requests.fileno() not in readable:
+            break
+        _serve_request(descriptor, wake, requests)
     try:
         return os.read(descriptor, READ_BYTES)
     except OSError:  # EIO means that the terminal hung up, so there is no more input
         return b""
+
+
+def request_line(requests: socket.socket) -> bytes:
+    """Block until the prompt, perhaps of another process, has read a line for the caller. Returns b"" at the end.
+
+    The request carries a socket for the answer. The prompt sees by that socket if the caller's process has ended.
+    """
+    ours, theirs = socket.socketpair()
+    with ours, contextlib.suppress(OSError):
+        ours.setblocking(True)
+        with theirs:
+            socket.send_fds(requests, [b"l"], [theirs.fileno()])
+        return ours.recv(READ_BYTES)
+    return b""
+
+
+def _serve_request(descriptor: int, wake: int, requests: socket.socket) -> None:
+    """Answer ``request_line``. The terminal itself echoes and edits that line, because the loop may be blocked."""
+    _, descriptors, _, _ = socket.recv_fds(requests, 1, 1)
+    if not descriptors:  # This process has too many open files.
+        return
+    with socket.socket(fileno=descriptors[0]) as reader, contextlib.suppress(OSError, termios.error):
+        mode = termios.tcgetattr(descriptor)
+        termios.tcsetattr(descriptor, termios.TCSANOW, _changed.get(descriptor, mode))
+        try:
+            is_typed = wait_for_input((descriptor, wake, reader.fileno())) == [descriptor]
+            line = os.read(descriptor, READ_BYTES) if is_typed else b""
+        finally:
+            termios.tcsetattr(descriptor, termios.TCSANOW, mode)
+        reader.sendall(line)
 
 
 @contextlib.contextmanager

@@ -21,8 +21,9 @@ from typing import Final
 from zmesh import AgentNetwork
 from zmesh.base.process.portability import open_memory_file, resident_bytes
 from zmesh.functions.jobs.diagnostics.stacks import call_stacks, format_stack, source_lines
+from zmesh.tools.debugging import DEBUGGER_FILES
 from zmesh.tools.framework.options import NodeSettings
-from zmesh.tools.hang_watchdog import DEBUGGER_FILES, HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
+from zmesh.tools.hang_watchdog import HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
 from zmesh.tools.workers.abandoned_threads import AbandonedThreads
 from zmesh.tools.workers.channel import Unhealthy, encode
 

@@ -33,7 +33,8 @@ class WorkerFailed(Exception):
 class ForkServer:
     """Starts the fork server when it is first needed, and again if it has died."""
 
-    def __init__(self, hash_seed: str) -> None:
+    def __init__(self, hash_seed: str, prompt: socket.socket | None) -> None:
+        self._prompt = prompt
         self._hash_seed = hash_seed
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
@@ -45,7 +46,8 @@ class ForkServer:
         ours, theirs = socket.socketpair()
         with theirs:
             try:
-                socket.send_fds(ours, [b"p"], [heartbeat_file])
+                files = [heartbeat_file] if self._prompt is None else [heartbeat_file, self._prompt.fileno()]
+                socket.send_fds(ours, [b"p"], files)
                 socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
             except OSError:
                 ours.close()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import socket
 import time
 import zlib
 from collections.abc import Iterable
@@ -82,19 +83,20 @@ class Supervisor:
         log: NodeLog,
         stop: StopRequest,
         *,
-        has_prompt: bool,
+        prompt: socket.socket | None,
     ) -> None:
+        """If the node shows a prompt, ``prompt`` is the socket on which the workers' debuggers ask it for lines."""
         self._network = network
         self._echo = echo
         self._directory = WorkingDirectory.find()
         self._settings = settings
         self._log = log
         self._stop = stop
-        self._has_prompt = has_prompt
+        self._has_prompt = prompt is not None
         self._count = settings.workers or 1
         self._prefix = worker_prefix(network.node_id)
         self._incidents = node_of(network).plane.runtime.incidents
-        self._fork_server = ForkServer(seed_of(node_of(network).home.identity.gate_public))
+        self._fork_server = ForkServer(seed_of(node_of(network).home.identity.gate_public), prompt)
         self._processes: dict[WorkerProcess, asyncio.Task[None]] = {}  # all that have not exited, with their ``watch``
         self._workers: dict[int, WorkerProcess] = {}  # the latest of each number that has a keeper
         self._keepers: dict[int, asyncio.Task[None]] = {}

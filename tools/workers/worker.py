@@ -25,6 +25,7 @@ from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, NetworkError, check
 from zmesh.node.network import node_of
+from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.framework.terminal import StopRequest, cancelled
@@ -74,7 +75,11 @@ def _run(supervisor: socket.socket) -> int:
         direct_descriptors.add(supervisor.fileno())  # a process that the user's code forks must not keep it open
         handled_signals.update((signal.SIGINT, signal.SIGHUP))  # nor inherit that these are ignored
         supervisor.sendall(channel.encode(Forked(os.getpid())))
-        _, files, _, _ = socket.recv_fds(supervisor, 1, 1)
+        _, files, _, _ = socket.recv_fds(supervisor, 1, 2)
+        for file in files:
+            os.set_inheritable(file, False)
+        heartbeat_file = files[0]
+        prompt = socket.socket(fileno=files[1]) if files[1:] else None
         with supervisor.makefile("rb", buffering=0) as lines:  # unbuffered: further messages are for the event loop
             line = lines.readline()
         if not line:
@@ -82,7 +87,8 @@ def _run(supervisor: socket.socket) -> int:
         load = channel.decode(line)
         check(isinstance(load, Load), "the first message from the supervisor to a worker must be Load")
         try:
-            _load_and_serve(supervisor, load, files[0])  # type: ignore[arg-type]  # checked above
+            with prompt or contextlib.nullcontext(), debugging_at_prompt(prompt):
+                _load_and_serve(supervisor, load, heartbeat_file)  # type: ignore[arg-type]  # checked above
         except NetworkError as error:
             limit = channel.MAX_TEXT_CHARS
             trace = "\n".join(map(clean, user_traceback(error)[-limit:].split("\n")))
@@ -93,7 +99,6 @@ def _run(supervisor: socket.socket) -> int:
 
 
 def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) -> None:
-    os.set_inheritable(heartbeat_file, False)
     settings = load.settings
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]  # a real file
     console = Console(sys.stdout, as_json=settings.json, lost=lambda _: None, is_log=True)
