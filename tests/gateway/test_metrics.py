@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmesh
 from tests.gateway.support.gateways import gateway, new_token, shown
-from tests.support.real_meshes import PATIENCE_S, POLL_S, Mesh, agents, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, until
 from zmesh.base.model import now_ms
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
@@ -66,7 +66,7 @@ async def test_a_node_exports_the_role_the_problems_and_the_files_of_its_store_n
         async with asyncio.timeout(PATIENCE_S):
             found = await scraped(node)
             while not found["zmesh_strong_members leader"]:  # On a busy machine, a scrape can time out.
-                await asyncio.sleep(POLL_S)
+                await node.ping("desk/store", PATIENCE_S)
                 found = await scraped(node)
         assert not node.statistics().is_strong_leader
         assert (found["zmesh_problems strong_damaged"], found["zmesh_problems disk_full"]) == (1, 1)

@@ -57,7 +57,7 @@ class AbandonedThreads:
         self._network = network
         self._loop = asyncio.get_running_loop()
         self._run_in_executor = self._loop.run_in_executor
-        self._loop.run_in_executor = self._run_tracked  # type: ignore[method-assign, assignment]  # asyncio has no hook
+        self._loop.run_in_executor = self._run_tracked  # type: ignore[method-assign]  # asyncio has no hook
         self._internal = internal
         self._executor_calls: set[_ExecutorCall] = set()  # those that are queued or running
 
