@@ -49,7 +49,6 @@ AWAITED_TASKS = {
     "zmesh/functions/remote.py": 2,
     "zmesh/functions/backends/calls.py": 1,
     "zmesh/functions/jobs/queries/index.py": 1,
-    "zmesh/functions/jobs/queries/bulk.py": 1,
     "zmesh/functions/jobs/output/reader.py": 2,
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,

@@ -10,6 +10,7 @@ import pytest
 
 from zmesh import UsageError
 from zmesh.functions.jobs.cron import Cron, ScheduleState
+from zmesh.functions.jobs.records import decode_or_none
 
 pytestmark = pytest.mark.computes
 MINUTE = 60_000
@@ -112,7 +113,7 @@ def test_every_outage_is_followed_by_a_run_however_many_there_were():
 
 def test_a_clock_at_the_epoch_and_a_malformed_state_are_survived():
     assert run(Cron("0 0 1 6 *", None), [1000, 2000])[0] == []
-    assert ScheduleState.decode(b"\xc1") is None
+    assert decode_or_none(b"\xc1", ScheduleState) is None
 
 
 @pytest.mark.parametrize(

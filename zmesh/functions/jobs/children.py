@@ -10,42 +10,28 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import BacklogFull, Refused, UnknownJob
+from zmesh.functions.jobs.execution import Execution
 from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.records import JobRecord
+from zmesh.functions.jobs.retry import for_each
 from zmesh.functions.jobs.status import JobState, JobStatus
 from zmesh.functions.jobs.store import GuardFailed, JobStore, Parent
 
 logger = logging.getLogger("zmesh.jobs")
 FENCED_PAUSE_S: Final = 0.1  # until the parent's worker has learned why the claim has changed
 BATCH: Final = 100  # children that are read, cancelled or retried at a time
-T = TypeVar("T")
 
 StoreOf = Callable[[str], Awaitable[JobStore]]
-Links = list[tuple[str, str]]  # the function and the id of each child
-
-
-class RunningJob(Protocol):
-    """What this module needs of a parent's ``Execution``."""
-
-    job_id: str
-    function: str
-
-    @property
-    def revision(self) -> int: ...
-
-    @property
-    def record(self) -> JobRecord: ...
-
-    def add_data_key(self, key: str) -> None: ...
+Link = tuple[str, str]  # the function and the id of a child
 
 
 async def spawn_child(
     store: JobStore,
-    job: RunningJob,
+    job: Execution,
     job_id: str,
     arguments: bytes,
     owner: str,
@@ -53,7 +39,6 @@ async def spawn_child(
     options: JobOptions,
 ) -> bool:
     """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
-
     while True:
         parent = _parent_of(job)
         job.add_data_key(parent.link(store.function, job_id).key)
@@ -65,7 +50,7 @@ async def spawn_child(
             return is_new
 
 
-async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> None:
+async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -> None:
     """Before a job's function starts: retry each child that had failed when the job was last retried."""
     parent = _parent_of(job)
 
@@ -79,17 +64,18 @@ async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> No
             if await store.requeue_ended(job_id, child, status, parent):
                 return
 
-    async def try_to_retry(function: str, job_id: str) -> None:
+    async def try_to_retry(link: Link) -> None:
+        function, job_id = link
         try:
             await retry_until_available(retry, function, job_id)
         except (UnknownJob, BacklogFull, Refused) as error:
             logger.warning("job %r cannot retry its child %r of %s: %s", job.job_id, job_id, function, error)
 
     with suppress(GuardFailed):  # the job was cancelled, or has moved
-        await _for_each(try_to_retry, links)
+        await for_each(try_to_retry, links, BATCH)
 
 
-def _parent_of(job: RunningJob) -> Parent:
+def _parent_of(job: Execution) -> Parent:
     return Parent(job.function, job.job_id, job.record, job.revision)
 
 
@@ -107,26 +93,25 @@ def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
 async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[JobStatus]:
     """See ``Job.children``."""
 
-    async def status_of(child_function: str, child_id: str) -> JobStatus | None:
-        store = await store_of(child_function)
-        try:
-            child, status = await store.read(child_id)
-        except UnknownJob:  # it has expired
-            return None
-        is_id_reused = status.create_revision > links[child_function, child_id]
-        return None if is_id_reused else store.status_of(child, status)
+    async def status_of(link: Link) -> JobStatus | None:
+        store = await store_of(link[0])
+        with suppress(UnknownJob):  # The child may have expired.
+            child, status = await store.read(link[1])
+            is_id_reused = status.create_revision > links[link]
+            return None if is_id_reused else store.status_of(child, status)
+        return None
 
     store = await store_of(function)
     record, _ = await store.read(job_id)
     links = await store.child_links(record)
-    statuses = await _for_each(status_of, list(links))
-    return [status for status in statuses if status is not None]
+    return [status for status in await for_each(status_of, list(links), BATCH) if status is not None]
 
 
 async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> None:
     """Cancel the children of a job that has ended, and theirs. Each is cancelled before its children are read."""
 
-    async def cancel(child_function: str, child_id: str) -> Links:
+    async def cancel(link: Link) -> list[Link]:
+        child_function, child_id = link
         store = await store_of(child_function)
         with suppress(UnknownJob):
             await store.cancel(child_id, with_parent=True)
@@ -137,17 +122,6 @@ async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> N
     generation = await store.children(job_id)
     seen = {(function, job_id), *generation}  # ids can be used again, so the links may form a cycle
     while generation:
-        links = [link for children in await _for_each(cancel, generation) for link in children]
+        links = [link for children in await for_each(cancel, generation, BATCH) for link in children]
         generation = [link for link in dict.fromkeys(links) if link not in seen]
         seen.update(generation)
-
-
-async def _for_each(action: Callable[[str, str], Awaitable[T]], links: Links) -> list[T]:
-    results = []
-    for first in range(0, len(links), BATCH):
-        actions = (action(function, job_id) for function, job_id in links[first : first + BATCH])
-        for outcome in await asyncio.gather(*actions, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
-            results.append(outcome)
-    return results

@@ -6,7 +6,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated, Final
 
-import msgspec
 from cronsim import CronSim, CronSimError
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -120,16 +119,9 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         """
         return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
 
-    @classmethod
-    def decode(cls, value: bytes) -> ScheduleState | None:
-        try:
-            return msgspec.msgpack.decode(value, type=cls)
-        except (msgspec.MsgspecError, ValueError):
-            return None
-
     @property
     def last_job_id(self) -> str:
-        return job_id_of(self.last_ms) if self.last_ms else ""
+        return f"cron-{datetime.fromtimestamp(self.last_ms // 1000, UTC):%Y%m%dT%H%M%SZ}" if self.last_ms else ""
 
     def is_for(self, cron: Cron) -> bool:
         return (self.cron, self.timezone) == (cron.expression, cron.timezone)
@@ -157,10 +149,6 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
             at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]
         return replace(self, spans=tuple(spans), last_ms=occurrence_ms, skipped=self.skipped + skipped)
-
-
-def job_id_of(occurrence_ms: int) -> str:
-    return f"cron-{datetime.fromtimestamp(occurrence_ms // 1000, UTC):%Y%m%dT%H%M%SZ}"
 
 
 def describe_overlap(function: str, job_id: str) -> str:

@@ -21,7 +21,7 @@ FORMAT: Final = (
     "such as '@every 90m'"
 )
 MAX_INTERVAL_DAYS: Final = 366  # a larger number most likely has the wrong unit
-_UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
+UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
 _INTERVAL_PART: Final = re.compile(r" ?([0-9]{1,9}) ?((?:second|sec|minute|min|hour|day)s?|[smhd])")
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
@@ -63,8 +63,8 @@ def interval_ms_of(expression: str) -> int | None:
     if not expression.lower().startswith("@every"):
         return None
     duration = expression.lower().removeprefix("@every")
-    seconds = sum(int(count) * _UNIT_S[unit[0]] for count, unit in _INTERVAL_PART.findall(duration))
-    if _INTERVAL_PART.sub("", duration) or not 0 < seconds <= MAX_INTERVAL_DAYS * _UNIT_S["d"]:
+    seconds = sum(int(count) * UNIT_S[unit[0]] for count, unit in _INTERVAL_PART.findall(duration))
+    if _INTERVAL_PART.sub("", duration) or not 0 < seconds <= MAX_INTERVAL_DAYS * UNIT_S["d"]:
         raise UsageError(
             f"schedule={expression!r:.100} needs an interval from 1s to {MAX_INTERVAL_DAYS}d: write whole numbers with "
             "the units s, m, h or d, such as '@every 1h30m'"

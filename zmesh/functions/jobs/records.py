@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -40,6 +40,7 @@ FORMAT_5: Final = 5  # the first with ordered histories, attempts, time limits a
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
 MAX_OBSTACLE_CHARS: Final = 4096
 DEPARTURE_KEYS: Final = 256  # are shared by all workers. After a collision, an attempt that has moved is listed as lost
+T = TypeVar("T")
 
 
 class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -113,17 +114,15 @@ class EndedJob(Struct, array_like=True, frozen=True):
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_record: Final = msgspec.msgpack.Decoder(JobRecord).decode
-_TAG_BY_STATE: Final[dict[JobState, bytes]] = {
+TAG_BY_STATE: Final[dict[JobState, bytes]] = {
     state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED
 }
-STATE_BY_TAG: Final = {tag: state for state, tag in _TAG_BY_STATE.items()}
 _FORMAT_6_TAG: Final = b"6"  # of an open key, in any state
-_STATE_BY_ANY_TAG: Final = STATE_BY_TAG | {tag.upper(): state for tag, state in STATE_BY_TAG.items()}
 
 
 def write_record(record: JobRecord) -> bytes:
     """Encode a record. Its tag, the state's first letter, leads, so the policy and counts need not decode the rest."""
-    return _TAG_BY_STATE[record.state] + _encode(record)
+    return TAG_BY_STATE[record.state] + _encode(record)
 
 
 def write_open_record(record: JobRecord) -> bytes:
@@ -137,15 +136,22 @@ def write_open_record(record: JobRecord) -> bytes:
     return value[:1].upper() + value[1:] if record.is_hidden else value
 
 
+def decode_or_none(value: bytes, kind: type[T]) -> T | None:
+    """Decode a stored value; None if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(value, type=kind)
+    except (msgspec.MsgspecError, ValueError):
+        return None
+
+
 def read_record(value: bytes) -> JobRecord | None:
     """Decode a record; None if it is malformed. Any caller can write such a value, which must not stop a worker."""
     try:
         record = _decode_record(memoryview(value)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    tag = value[:1]
-    is_valid = _STATE_BY_ANY_TAG.get(tag) is record.state or (tag == _FORMAT_6_TAG and record.state in _TAG_BY_STATE)
-    return record if is_valid else None
+    tag = TAG_BY_STATE.get(record.state)
+    return record if tag is not None and value[:1] in (tag, tag.upper(), _FORMAT_6_TAG) else None
 
 
 def write_worker(stall_reason: str) -> bytes:
@@ -252,10 +258,6 @@ class JobKeys:
     def data_by_uid(self, uid: str) -> str:
         return f"{self._data}{uid}/"
 
-    def data_of(self, end_key: str) -> str:
-        """The same prefix, from the job's key in the list of ended jobs."""
-        return self.data_by_uid(end_key.rpartition(" ")[2])
-
     def count(self, direction: str, size_class: int) -> str:
         """The key that is put whenever a job of this size class comes "in" to the backlog, or goes "out"."""
         return f"{self.counts}{direction}/{size_class}"
@@ -301,11 +303,11 @@ class JobKeys:
         )
 
 
-def children_in(data: Iterable[KeyValue], prefix: str) -> list[tuple[str, str]]:
-    """The function and the id of each child whose link begins with this prefix, the oldest first."""
+def children_in(data: Iterable[KeyValue], prefix: str) -> dict[tuple[str, str], int]:
+    """The children whose links begin with this prefix, the oldest first, as ``{(function, id): link's revision}``."""
     links = sorted((entry for entry in data if entry.key.startswith(prefix)), key=lambda link: link.create_revision)
-    names = (link.key.removeprefix(prefix).partition("/") for link in links)
-    return [(function, job_id) for function, _, job_id in names]
+    names = ((link.key.removeprefix(prefix).partition("/"), link.mod_revision) for link in links)
+    return {(function, job_id): revision for (function, _, job_id), revision in names}
 
 
 def parent_key_of(record: JobRecord) -> str:

@@ -13,8 +13,8 @@ from zmesh.base.model import show_size
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
 from zmesh.functions.jobs.diagnostics.attempts import log_key
-from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, absent, unchanged
-from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
+from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, absent, decode_or_none, unchanged
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all, for_each, slices
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.crypto.certificates import show_time
@@ -43,7 +43,6 @@ PRUNE_BYTES_DIVISOR: Final = 16
 # Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
 BATCH: Final = MAX_TXN_OPERATIONS // 5
 _ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
-_decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
 
 class JobRetention:
@@ -62,7 +61,6 @@ class JobRetention:
         self._store = store
         self._keys = keys
         self._runtime = runtime
-        self._tasks = runtime.tasks
         self._budget = store.budget
         self._bytes_since_prune = 0
         self._is_due = False
@@ -86,7 +84,7 @@ class JobRetention:
         self._bytes_since_prune = 0
         if self._prune_task is None or self._prune_task.done():
             with without_deadline():
-                self._prune_task = self._tasks.spawn(self._prune(), "cleanup of finished jobs")
+                self._prune_task = self._runtime.tasks.spawn(self._prune(), "cleanup of finished jobs")
 
     async def _prune(self) -> None:
         try:
@@ -94,10 +92,10 @@ class JobRetention:
                 self._is_due = False
                 entries = await retry_until_available(self.entries)
                 limit_bytes = self._budget.function_limit_bytes
-                expired = expired_jobs(entries, self._oldest_key(), limit_bytes)
+                expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
                 is_within_count = len(entries) - len(expired) < MAX_RETAINED_JOBS
                 expired = await self._unneeded(expired)
-                oldest_key = self._oldest_key()
+                oldest_key = self._cutoff_key(RETENTION_MS)
                 if is_within_count and any(job.job_id and entry.key >= oldest_key for entry, job in expired):
                     setting = self._budget.function_limit_setting
                     cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
@@ -115,7 +113,7 @@ class JobRetention:
 
     async def delete_early(self, entries: Sequence[KeyValue]) -> None:
         """Delete the finished jobs in ``entries`` to free space. Jobs that finished very recently are kept."""
-        recent_key = f"{self._keys.ended}{self._runtime.wall_ms() - RECLAIM_AFTER_MS:015d}"
+        recent_key = self._cutoff_key(RECLAIM_AFTER_MS)
         if expired := await self._unneeded([(entry, _job_of(entry)) for entry in entries if entry.key < recent_key]):
             await self._record_cause(f"the store used {self._budget.usage}: raise store_limit_bytes or etcd's quota")
             await self._delete_in_batches(expired)
@@ -126,31 +124,25 @@ class JobRetention:
         await self._store.transact(Txn((), (Put(self._keys.pruned, text.encode()),)), STORE_TIMEOUT_S)
 
     async def _delete_in_batches(self, expired: Sequence[tuple[KeyValue, EndedJob]]) -> None:
-        batches = [expired[first : first + BATCH] for first in range(0, len(expired), BATCH)]
-        for first in range(0, len(batches), BATCH):
-            deletions = map(self._delete, batches[first : first + BATCH])
-            for error in await asyncio.gather(*deletions, return_exceptions=True):
-                if error is not None:
-                    raise error
+        await for_each(self._delete, slices(expired, BATCH), BATCH)
         await retry_until_available(collect_chunks, self._store, self._keys.root)
 
-    def _oldest_key(self) -> str:
-        """Return the cutoff key for expiry. Finished jobs with smaller keys are older than ``RETENTION_MS``."""
-        return f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
+    def _cutoff_key(self, age_ms: int) -> str:
+        """Finished jobs with smaller keys than this one are older than ``age_ms``."""
+        return f"{self._keys.ended}{self._runtime.wall_ms() - age_ms:015d}"
 
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
         exists: dict[str, bool | None] = {"": False}
-        for first in range(0, len(parent_keys), MAX_TXN_OPERATIONS):
-            batch = parent_keys[first : first + MAX_TXN_OPERATIONS]
+        for batch in slices(parent_keys, MAX_TXN_OPERATIONS):
             # Usually all parents have finished, so check the whole batch at once before checking each parent.
             if await self._any_exists(batch) is False:
                 exists.update(dict.fromkeys(batch, False))
             else:
                 for key in batch:
                     exists[key] = await self._any_exists([key])
-        oldest_key = self._oldest_key()
+        oldest_key = self._cutoff_key(RETENTION_MS)
         return [
             (entry, job)
             for entry, job in expired
@@ -187,7 +179,7 @@ class JobRetention:
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
                 writes.append(Delete(entry.key))
             elif job.has_data:
-                with_data.append(entry)
+                with_data.append((entry.key, keys.data_by_uid(uid)))
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
                 writes.append(Delete(entry.key))
@@ -197,9 +189,9 @@ class JobRetention:
             # A job was retried meanwhile, or another node is pruning too, so start over.
             self._is_due = True
             return
-        for entry in with_data:
-            data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
-            await delete_all(self._store, [*(item.key for item in data), entry.key])
+        for end_key, prefix in with_data:
+            data, _ = await retry_until_available(self._store.items, prefix, STORE_TIMEOUT_S)
+            await delete_all(self._store, [*(item.key for item in data), end_key])
 
 
 async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
@@ -224,10 +216,7 @@ async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> No
 
 
 def _job_of(entry: KeyValue) -> EndedJob:
-    try:
-        return _decode_ended(entry.value)
-    except (msgspec.MsgspecError, ValueError):
-        return _ONLY_DATA_LEFT
+    return decode_or_none(entry.value, EndedJob) or _ONLY_DATA_LEFT
 
 
 def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:

@@ -26,6 +26,7 @@ MAX_TXN_OPERATIONS: Final = 112  # etcd accepts somewhat fewer than the mesh's o
 FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)  # each write that does not fit disturbs all users of the store
 STALLED_S: Final = 5.0  # for how long a write may fail without an incident, as during an election
 T = TypeVar("T")
+R = TypeVar("R")
 
 OnFullDisk = Callable[[MinorityPartition], Awaitable[None]]
 
@@ -129,11 +130,25 @@ class _WriteRetry(StoreRetry):
         self._incidents.begin(IncidentKind.JOBS_STALLED, source=self._function, reason=reason)
 
 
+def slices(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    return [items[first : first + size] for first in range(0, len(items), size)]
+
+
+async def for_each(action: Callable[[T], Awaitable[R]], items: Sequence[T], concurrency: int) -> list[R]:
+    """Run the action for some items at a time. After an error, the running actions finish, and no other begins."""
+    results = []
+    for batch in slices(items, concurrency):
+        for outcome in await asyncio.gather(*map(action, batch), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            results.append(outcome)
+    return results
+
+
 async def delete_all(store: StrongStore, keys: Sequence[str]) -> None:
     """Delete any number of keys, in as many transactions as that takes."""
-    for first in range(0, len(keys), MAX_TXN_OPERATIONS):
-        deletes = tuple(map(Delete, keys[first : first + MAX_TXN_OPERATIONS]))
-        await retry_until_available(store.transact, Txn((), deletes), STORE_TIMEOUT_S)
+    for batch in slices(keys, MAX_TXN_OPERATIONS):
+        await retry_until_available(store.transact, Txn((), tuple(map(Delete, batch))), STORE_TIMEOUT_S)
 
 
 async def load_all(store: StrongStore, items: Sequence[KeyValue]) -> list[KeyValue]:

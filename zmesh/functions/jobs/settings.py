@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from zmesh.errors import UsageError
 from zmesh.functions.decorator import FunctionOptions
 from zmesh.functions.jobs.cron import Cron
+from zmesh.functions.jobs.cron_syntax import UNIT_S
 from zmesh.functions.jobs.options import checked_time_limit
 from zmesh.functions.signatures import Signature
 from zmesh.functions.values.recording.canonical import canonical
@@ -19,14 +20,9 @@ from zmesh.functions.values.recording.canonical import canonical
 logger = logging.getLogger("zmesh.jobs")
 MAX_RATE_PER_S: Final = 1000  # each start of a second has a key in the store
 MAX_PER_KEY: Final = 1000  # the work for each change of a key's jobs grows with its limit
-_RATE: Final = re.compile(r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *([a-z]+)")
-_UNIT_NAMES: Final = {
-    1: ("s", "sec", "second", "seconds"),
-    60: ("m", "min", "minute", "minutes"),
-    3600: ("h", "hour", "hours"),
-    86400: ("d", "day", "days"),
-}
-_SECONDS_BY_UNIT: Final = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
+_RATE: Final = re.compile(
+    r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *((?:second|minute|hour|day)s?|sec|min|[smhd])"
+)
 
 
 class StartRate(NamedTuple):
@@ -39,12 +35,12 @@ class StartRate(NamedTuple):
     def parse(cls, text: object) -> StartRate:
         """Raises ``UsageError``."""
         match = _RATE.fullmatch(text.strip().lower()) if isinstance(text, str) else None
-        if match is None or match[3] not in _SECONDS_BY_UNIT:
+        if match is None:
             raise UsageError(
                 f"rate_limit={text!r:.100} must be a positive whole number per second, minute, hour or day, such as "
                 "'60/minute' or '5/10s'"
             )
-        limit = cls(int(match[1]), int(match[2] or 1) * _SECONDS_BY_UNIT[match[3]])
+        limit = cls(int(match[1]), int(match[2] or 1) * UNIT_S[match[3][0]])
         if limit.starts > MAX_RATE_PER_S * limit.period_s:
             raise UsageError(f"rate_limit={text!r:.100} is above {MAX_RATE_PER_S:,} per second: lower it, or omit it")
         return limit

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import message_sources
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import (
@@ -39,7 +40,6 @@ from zmesh.functions.jobs.diagnostics.attempts import (
     latest_attempt,
     list_attempts,
     put_attempt,
-    read_attempt,
 )
 from zmesh.functions.jobs.diagnostics.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
@@ -55,6 +55,7 @@ from zmesh.functions.jobs.records import (
     absent,
     backlog_bytes,
     children_in,
+    decode_or_none,
     item_at,
     page_at,
     read_record,
@@ -140,10 +141,6 @@ class Parent(NamedTuple):
     revision: int
 
     @property
-    def name(self) -> str:
-        return f"{self.function}/{self.job_id}"
-
-    @property
     def fence(self) -> Compare:
         return unchanged(JobKeys(self.function).open + self.job_id, self.revision)
 
@@ -152,7 +149,8 @@ class Parent(NamedTuple):
         return Put(f"{JobKeys(self.function).data(self.record)}{JOB_CHILD}{function}/{job_id}", b"")
 
     def adopted(self, child: JobRecord) -> JobRecord:
-        return replace(child, parent=self.name, parent_uid=self.record.uid, parent_generation=self.record.generation)
+        name = f"{self.function}/{self.job_id}"
+        return replace(child, parent=name, parent_uid=self.record.uid, parent_generation=self.record.generation)
 
 
 class GuardFailed(Exception):
@@ -244,12 +242,22 @@ class JobStore(ABC):
     ) -> tuple[str, bool]:
         """Store a job, unless its id is already taken. Returns ``(job_id, is_new)``.
 
-        Raises ``GuardFailed`` if the ``parent`` job has changed since its worker claimed it.
+        Raises ``BacklogFull``, or ``GuardFailed`` if the ``parent`` job has changed since its worker claimed it.
         """
         with self.runtime.tracing.work(f"spawn {self.function}"):
             record = self._new_record(arguments, owner, tags, options)
             job_id = job_id or record.uid
-            return job_id, await self._insert(job_id, record, arguments, parent)
+            size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
+            write = self._put_arguments(record, arguments)
+            try:
+                with await self.strong.budget.admit(size, self.timeout_s) as refusal:
+                    if not refusal:
+                        return job_id, await self._admit(job_id, record, 0, (write,), parent)
+                if await self.value(self.keys.status + job_id) is None:
+                    raise BacklogFull(f"cannot submit a job of {self.function}: {refusal}")
+            except MinorityPartition as error:
+                raise type(error)(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
+            return job_id, False
 
     async def spawn_scheduled(self, job_id: str, due_ms: int, guards: Sequence[Compare], write: Put) -> bool:
         """Queue a cron job, and apply ``write`` in the same transaction.
@@ -294,19 +302,6 @@ class JobStore(ABC):
 
     def _put_arguments(self, record: JobRecord, arguments: bytes) -> Put:
         return Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
-
-    async def _insert(self, job_id: str, record: JobRecord, arguments: bytes, parent: Parent | None) -> bool:
-        """Store a new job with its arguments. Returns False if the id is taken. Raises ``BacklogFull``."""
-        try:
-            size = len(arguments) + ENDED_JOB_BYTES if parent is None else 0
-            with await self.strong.budget.admit(size, self.timeout_s) as refusal:
-                if not refusal:
-                    return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments),), parent)
-            if await self.value(self.keys.status + job_id) is None:
-                raise BacklogFull(f"cannot submit a job of {self.function}: {refusal}")
-            return False
-        except MinorityPartition as error:
-            raise type(error)(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
 
     async def _check_budget(self, job_id: str) -> None:
         """Raise ``BacklogFull`` if the store has no room for a retried or scheduled job."""
@@ -445,8 +440,7 @@ class JobStore(ABC):
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
         before = self._lacks_workers, self.stall_reason, self.worker_format
         values = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
-        reasons = [stall_reason_of(value) for value in values]
-        self.stall_reason = min(reasons, default="")
+        self.stall_reason = min(map(stall_reason_of, values), default="")
         self.worker_format = max((value[0] if value else 0 for value in values), default=JOB_FORMAT)
         self._lacks_workers = not (self._workers or self.catalog.has_new_worker(self.function, REGISTRATION_S))
         if before != (self._lacks_workers, self.stall_reason, self.worker_format) and self._is_watching:
@@ -493,7 +487,7 @@ class JobStore(ABC):
 
     async def schedule(self) -> JobSchedule | None:
         """Return the status of the function's cron schedule, or None if it has no schedule."""
-        state = ScheduleState.decode(await self.value(self.keys.schedule) or b"")
+        state = decode_or_none(await self.value(self.keys.schedule) or b"", ScheduleState)
         if state is None:
             return None
         last = None
@@ -601,7 +595,7 @@ class JobStore(ABC):
         with suppress(MinorityPartition):
             key = attempt_key(self.keys.data(record), record.starts)
             entry = await self.strong.value(key, self.runtime.with_min_wait(TRACEBACK_TIMEOUT_S))
-            attempt = None if entry is None else read_attempt(entry.value)
+            attempt = None if entry is None else decode_or_none(entry.value, JobAttempt)
             if attempt is not None and attempt.number == record.starts:
                 return attempt.traceback
         return ""
@@ -618,8 +612,7 @@ class JobStore(ABC):
         """
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
-        links.sort(key=lambda link: link.create_revision)
-        return {child: link.mod_revision for child, link in zip(children_in(links, prefix), links, strict=True)}
+        return children_in(links, prefix)
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
@@ -698,16 +691,14 @@ class JobStore(ABC):
             while True:
                 finished, _ = await asyncio.wait([watch], timeout=WORKER_CHECK_INTERVAL_S)
                 if finished:
-                    break
+                    watch.result()
                 if not self._waiters:
                     self._watch_task = None
                     self._is_watching = False
                     return
                 await self._check_workers()
-            try:
-                watch.result()
-            except NetworkError as error:
-                self._fail_waiters(error)
+        except NetworkError as error:
+            self._fail_waiters(error)
         except asyncio.CancelledError:
             self._fail_waiters(
                 NotJoined(
@@ -717,8 +708,7 @@ class JobStore(ABC):
             raise
         finally:
             self.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
-            watch.cancel()
-            await asyncio.gather(watch, return_exceptions=True)
+            await cancel_and_wait([watch])
 
     async def _check_workers(self) -> None:
         """Refresh the list of workers. Report an incident while callers are waiting and there is no worker."""
@@ -871,11 +861,7 @@ class JobStore(ABC):
                 is_cancelled_with_parent=with_parent,
                 cancelled_ms=self.runtime.wall_ms() if record.worker else record.cancelled_ms,
             )
-            cleanup = (
-                replace(ended, worker=record.worker)
-                if record.worker_format >= FORMAT_5 and _is_interrupted(record)
-                else None
-            )
+            cleanup = replace(ended, worker=record.worker) if _may_clean_up(record) else None
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
             done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
             if done.succeeded:
@@ -942,9 +928,10 @@ def _has_ended(status: KeyValue) -> bool:
     return record is None or record.has_ended
 
 
-def _is_interrupted(record: JobRecord) -> bool:
-    """Whether the job's function has started and has not finished. Such a job may need to clean up if cancelled."""
-    return bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
+def _may_clean_up(record: JobRecord) -> bool:
+    """Whether a cancelled job may have cleanup steps, because its function has started and has not finished."""
+    is_interrupted = bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
+    return is_interrupted and record.worker_format >= FORMAT_5
 
 
 def _revision_at(done: TxnDone, index: int) -> int:

@@ -10,13 +10,12 @@ Logs have keys of their own, because a running attempt writes its log, and the n
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.records import FORMAT_5, JobRecord
+from zmesh.functions.jobs.records import FORMAT_5, JobRecord, decode_or_none
 from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
@@ -25,8 +24,6 @@ LOG_SUFFIX: Final = " log"  # after the key of an attempt
 LATEST_ATTEMPTS: Final = 9  # are kept, and also the first, whose error often explains the others
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_attempt: Final = msgspec.msgpack.Decoder(JobAttempt).decode
-_decode_log: Final = msgspec.msgpack.Decoder(tuple[int, list[JobLogRecord]]).decode
 
 
 def attempt_key(data_prefix: str, number: int) -> str:
@@ -45,13 +42,6 @@ def put_attempt(data_prefix: str, attempt: JobAttempt) -> Put:
 
 def put_log(data_prefix: str, number: int, records: Sequence[JobLogRecord]) -> Put:
     return Put(log_key(data_prefix, number), _encode((number, records)))
-
-
-def read_attempt(value: bytes) -> JobAttempt | None:
-    """None if the value is malformed."""
-    with suppress(msgspec.MsgspecError, ValueError):
-        return _decode_attempt(value)
-    return None
 
 
 def has_unstored_attempt(record: JobRecord) -> bool:
@@ -80,10 +70,10 @@ def list_attempts(entries: Iterable[KeyValue], latest: JobAttempt) -> list[JobAt
     logs = {}
     for entry in entries:
         if entry.key.endswith(LOG_SUFFIX):
-            with suppress(msgspec.MsgspecError, ValueError):
-                number, records = _decode_log(entry.value)
+            if log := decode_or_none(entry.value, tuple[int, list[JobLogRecord]]):
+                number, records = log
                 logs[number] = records
-        elif (attempt := read_attempt(entry.value)) is not None:
+        elif attempt := decode_or_none(entry.value, JobAttempt):
             attempts[attempt.number] = attempt
     newest = max(attempts)
     numbers = [number for number in sorted(attempts) if number == 1 or number > newest - LATEST_ATTEMPTS]

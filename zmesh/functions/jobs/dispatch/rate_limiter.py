@@ -7,9 +7,9 @@ from collections.abc import Container
 from math import ceil
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
+from zmesh.functions.jobs.records import decode_or_none
 from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
@@ -81,10 +81,7 @@ class RateLimiter:
         self._holders.pop(key, None)
         if key in self._timers:
             self._timers.pop(key).cancel()
-        try:
-            permit = msgspec.msgpack.decode(entry.value, type=RatePermit)
-        except (msgspec.MsgspecError, ValueError):
-            permit = RatePermit()
+        permit = decode_or_none(entry.value, RatePermit) or RatePermit()
         if permit.worker in self._workers:
             self._holders[key] = permit.worker
             return

@@ -15,7 +15,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.errors import BacklogFull, MinorityPartition
 from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
 from zmesh.functions.jobs.dispatch.delay_queue import timer_s
-from zmesh.functions.jobs.records import absent, unchanged
+from zmesh.functions.jobs.records import absent, decode_or_none, unchanged
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 
@@ -54,7 +54,7 @@ class Scheduler:
         """Apply a changed store entry. The entry holds either the schedule's state or a worker's registration."""
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
-            self._state = ScheduleState.decode(entry.value) if entry.version else None
+            self._state = decode_or_none(entry.value, ScheduleState) if entry.version else None
             self._last_job_id = "" if self._state is None else self._state.last_job_id
         elif entry.version:
             self._candidates[entry.key] = entry.create_revision, entry.value

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import UnknownJob
 from zmesh.functions.jobs.output.batches import JOB_OUTPUT, batch_name, read_batch
@@ -56,9 +57,7 @@ class OutputReader:
                 if items:
                     yield items
         finally:
-            for watch in self._watches:
-                watch.cancel()
-            await asyncio.gather(*self._watches, return_exceptions=True)
+            await cancel_and_wait(self._watches)
 
     def _new_items(self, batch: KeyValue) -> list[JobOutput]:
         items = []

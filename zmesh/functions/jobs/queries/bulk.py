@@ -6,15 +6,16 @@ transaction, which has no effect if the job no longer matches.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from zmesh.errors import NetworkError, UnknownJob, UsageError, WrongJobState
 from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.queries.index import IndexedJobStore
-from zmesh.functions.jobs.records import JobRecord, read_record
+from zmesh.functions.jobs.records import read_record
+from zmesh.functions.jobs.retry import for_each
 from zmesh.functions.jobs.status import ENDED, JobState
 from zmesh.state.protocol.kv_store import KeyValue
 
@@ -50,11 +51,8 @@ async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: 
 async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
     """The newest job goes first, so that the slots of cancelled jobs do not go to jobs that are cancelled next."""
 
-    def still_matches(record: JobRecord) -> bool:
-        return store.index.matches(wanted, record)
-
     async def cancel(job_id: str, _: KeyValue) -> bool:
-        return await store.cancel(job_id, only_if=still_matches)
+        return await store.cancel(job_id, only_if=partial(store.index.matches, wanted))
 
     selected = await store.index.select(wanted, UNFINISHED)
     return len(selected) if dry_run else await _change_each(store, selected, cancel, "cancelled")
@@ -64,27 +62,17 @@ async def _change_each(
     store: IndexedJobStore, selected: list[KeyValue], change: Callable[[str, KeyValue], Awaitable[bool]], outcome: str
 ) -> int:
     """Returns the number of changed jobs. After an error, the transactions in flight finish, and no other begins."""
-    remaining = iter(selected)
-    errors: list[NetworkError] = []
     count = 0
 
-    async def work() -> None:
+    async def try_to_change(status: KeyValue) -> None:
         nonlocal count
-        for status in remaining:
-            try:
-                with suppress(UnknownJob, WrongJobState):  # somebody else has changed the job
-                    if await change(status.key.removeprefix(store.keys.status), status):
-                        count += 1
-            except NetworkError as error:
-                errors.append(error)
-            if errors:
-                return
+        with suppress(UnknownJob, WrongJobState):  # somebody else has changed the job
+            if await change(status.key.removeprefix(store.keys.status), status):
+                count += 1
 
-    async with asyncio.TaskGroup() as tasks:
-        for _ in range(min(CONCURRENCY, len(selected))):
-            tasks.create_task(work())
-    if errors:
-        first = errors[0]
-        first.args = (f"{outcome} {count:,} of {len(selected):,} jobs of {store.function}, and then stopped: {first}",)
-        raise first
+    try:
+        await for_each(try_to_change, selected, CONCURRENCY)
+    except NetworkError as error:
+        error.args = (f"{outcome} {count:,} of {len(selected):,} jobs of {store.function}, and then stopped: {error}",)
+        raise
     return count

@@ -13,17 +13,18 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.records import (
     JOB_FORMAT,
-    STATE_BY_TAG,
+    TAG_BY_STATE,
     JobRecord,
     backlog_bytes,
     describe_declined,
     read_record,
 )
-from zmesh.functions.jobs.retry import watch_forever
+from zmesh.functions.jobs.retry import slices, watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
 from zmesh.messaging.pending_requests import without_deadline
@@ -37,8 +38,8 @@ SORT_DIVISOR: Final = 4
 BATCH: Final = 5000
 # A query waits this long for the index to catch up with a change that this node has already seen.
 MAX_LAG_S: Final = 1.0
-_TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
-_QUEUED: Final = _TAGS[JobState.QUEUED]
+_QUEUED: Final = TAG_BY_STATE[JobState.QUEUED]
+_RUNNING: Final = TAG_BY_STATE[JobState.RUNNING]
 # The index groups jobs into named sets, called buckets. This bucket holds the queued jobs that have a start time or a
 # retry delay. They do not move to ``_QUEUED`` when they become due.
 _TIMED: Final = b"timed"
@@ -64,7 +65,6 @@ class JobIndex:
 
     def __init__(self, store: JobStore) -> None:
         self._store = store
-        self._tasks = store.runtime.tasks
         # This maps each job's key in the Raft store to its entry. The oldest job comes first.
         self._jobs: dict[str, KeyValue] = {}
         # A bucket is a set of job keys. There are buckets per state, per owner, and for special cases like ``_TIMED``.
@@ -82,7 +82,7 @@ class JobIndex:
     async def counts(self) -> JobCounts:
         await self._store.count_free_bytes()
         workers = await self._refresh()
-        counts = {state.value: len(self._buckets.get(tag, ())) for tag, state in STATE_BY_TAG.items()}
+        counts = {state.value: len(self._buckets.get(tag, ())) for state, tag in TAG_BY_STATE.items()}
         if self._store.blocked_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
@@ -147,7 +147,7 @@ class JobIndex:
         await self._refresh()
         states = default_states if wanted.state is None else [wanted.state]
         names = dict.fromkeys(name for state in states for name in self._buckets_of(state))
-        tags = tuple(name if name in STATE_BY_TAG else _QUEUED for name in names)
+        tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in names)
         prefix = self._store.keys.status + wanted.id_prefix
         owned = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
         found: list[KeyValue] = []
@@ -196,8 +196,8 @@ class JobIndex:
         if state is JobState.BLOCKED:
             return [_BLOCKED]
         if state is JobState.QUEUED:
-            return [_TIMED, _QUEUED, _TAGS[JobState.RUNNING]] if self._store.blocked_reason else [_TIMED, _QUEUED]
-        return [_TAGS[state]]
+            return [_TIMED, _QUEUED, _RUNNING] if self._store.blocked_reason else [_TIMED, _QUEUED]
+        return [TAG_BY_STATE[state]]
 
     def _candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
         """Return the jobs in these buckets, the oldest first. If the buckets are large, return all jobs instead."""
@@ -220,7 +220,7 @@ class JobIndex:
             workers = await self._store.count_workers()
             if self._sync_task is None or self._sync_task.done():
                 with without_deadline():
-                    self._sync_task = self._tasks.spawn(self._sync_while_used(), "job index")
+                    self._sync_task = self._store.runtime.tasks.spawn(self._sync_while_used(), "job index")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._store.runtime.with_min_wait(MAX_LAG_S)):
                     while self._revision < needed_revision:
@@ -243,8 +243,7 @@ class JobIndex:
         finally:
             self._sync_task = None
             self._clear()
-            watch.cancel()
-            await asyncio.gather(watch, return_exceptions=True)
+            await cancel_and_wait([watch])
 
     def _clear(self) -> None:
         self._jobs = {}
@@ -257,8 +256,8 @@ class JobIndex:
         entries, revision = await self._store.strong.items(self._store.keys.status, self._store.timeout_s)
         entries.sort(key=lambda entry: entry.create_revision)
         self._clear()
-        for first in range(0, len(entries), BATCH):
-            for entry in entries[first : first + BATCH]:
+        for batch in slices(entries, BATCH):
+            for entry in batch:
                 self._update(entry)
             await asyncio.sleep(0)
         self._revision = revision

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import LeaseGone, MinorityPartition
-from zmesh.functions.jobs.records import JobRecord, describe_declined, stall_reason_of, write_worker
+from zmesh.functions.jobs.records import JobRecord, decode_or_none, describe_declined, stall_reason_of, write_worker
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
@@ -54,10 +54,7 @@ class QueueStallDetector:
 
     def receive(self, stored: bytes) -> None:
         """Take the interval that a worker has stored."""
-        try:
-            self.longest = msgspec.msgpack.decode(stored, type=LongestInterval)
-        except (msgspec.MsgspecError, ValueError):
-            self.longest = LongestInterval()
+        self.longest = decode_or_none(stored, LongestInterval) or LongestInterval()
 
     def restart(self, now: float) -> None:
         """A job was taken from the worker. The silence until now says nothing about healthy jobs."""

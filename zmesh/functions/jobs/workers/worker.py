@@ -487,7 +487,7 @@ class Worker:
             handled = execution.handled_children(data)
             unhandled = (entry for entry in data if entry.key not in handled)
             links = children_in(unhandled, self._keys.data(record) + JOB_CHILD)
-            await retry_children(self._shared.store_of, execution, links)
+            await retry_children(self._shared.store_of, execution, list(links))
         if not await claim.holds_limits() or execution.is_stopped:
             return
         self._limits.release_permit(execution.job_id)
