@@ -149,6 +149,7 @@ UNRESTORABLE = {
     "array": (lambda: np.ones(MANY_BYTES // 8), lambda value: value[:MANY].fill(2)),
     "records in a large list": (lambda: records(MANY), lambda value: [each["tags"].append("a") for each in value]),
     "records in a large dict": (lambda: dict(enumerate(records(MANY))), lambda value: value[MANY - 1].clear()),
+    "first record": (records, lambda value: value[0]["tags"].append("a")),
     "records": (records, lambda value: [each["tags"].append("a") for each in value[::50]]),
 }
 
@@ -169,8 +170,8 @@ def written_by_0_6(path, kind, sizes, edit):
 @pytest.mark.parametrize("count", [2 * MAX_OBJECTS, MANY])
 def test_a_stored_change_beyond_the_limits_is_restored(count):
     value = [*records(2 * MAX_OBJECTS), *range(count - 2 * MAX_OBJECTS)]
-    replayed(value, written_by_0_6([0, 3, "tags"], "SEQUENCE", [0, 1], [["old", [0, 2]]]))
-    assert value[3]["tags"][0] is value[2]
+    replayed(value, written_by_0_6([0, 903, "tags"], "SEQUENCE", [0, 1], [["old", [0, 902]]]))
+    assert value[903]["tags"][0] is value[902]
 
 
 def test_a_stored_change_to_a_large_set_is_restored():
@@ -193,7 +194,7 @@ def test_a_stored_change_is_not_made_to_an_object_that_a_concurrent_step_has_mov
     first.record(1000)
     first.advance()
     with pytest.raises(Unrestorable, match="arguments differ"):
-        second.restore(written_by_0_6([0, 3, "tags"], "SEQUENCE", [0, 1], ["a"]))
+        second.restore(written_by_0_6([0, 903, "tags"], "SEQUENCE", [0, 1], ["a"]))
 
 
 @pytest.mark.parametrize("make", [lambda end: "x" * MANY_BYTES + end, lambda end: [end, *range(MANY)]])

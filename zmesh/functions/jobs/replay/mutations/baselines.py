@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from zmesh.functions.values.recording.contents import (
@@ -25,7 +25,7 @@ MAX_ITEMS: Final = 25_000
 # Copying and comparing this many bytes of a buffer takes about as long as one item of a list.
 BYTES_PER_ITEM: Final = 128
 # Of an argument that exceeds ``MAX_OBJECTS``, only this many objects are restored. The others serve as a sample.
-RESTORED_OBJECTS: Final = 100
+RESTORED_OBJECTS: Final = 50
 # A collection that exceeds ``MAX_ITEMS`` is compared by its size and by a sample of this many items.
 SAMPLE_ITEMS: Final = 64
 # This stands for the earlier contents of such a collection, if it has changed in another way than by appending.
@@ -98,8 +98,8 @@ def _first_items(value: Any, size: int) -> Contents:
 class TrackedArgument:
     """The snapshots of the objects in one argument, as far as the limits allow.
 
-    Objects are read in the order of their rank: the Nth part from the end of an object has N times its rank. This
-    favors outer objects and the latest messages of a chat, and keeps one large attribute from crowding out the others.
+    Objects are read in the order of their rank: the Nth part of an object has N times its rank. This favors outer
+    objects and the latest messages of a chat, and keeps one large attribute from crowding out the others.
     """
 
     def __init__(self, argument: Any) -> None:
@@ -134,8 +134,10 @@ class TrackedArgument:
         self.is_complete = not queue and all(each.is_complete for each in self.baselines.values())
 
     def _mutable_parts(self, contents: Contents) -> Iterator[Any]:
-        parts = contents.values() if isinstance(contents, dict) else contents
+        """Yield the last parts first, then some that are spread evenly from the start, and then all others."""
+        parts = list(contents.values()) if isinstance(contents, dict) else contents
         if not SCALARS.issuperset(map(type, parts)):
-            for part in reversed(parts):
+            spread = parts[:: len(parts) // SAMPLE_ITEMS + 1]
+            for part in chain(islice(reversed(parts), RESTORED_OBJECTS), spread, parts):
                 if id(part) not in self._seen and kind_of(part) is not ObjectKind.IMMUTABLE:
                     yield part

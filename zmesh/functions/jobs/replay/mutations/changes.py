@@ -179,7 +179,7 @@ class ArgumentWatch:
             if id(value) in found or not (id(value) in baselines or has_contents(value)):
                 continue
             if id(value) not in baselines:
-                new = Baseline(value, self._read(value)) if tracked is None else tracked[id(value)]
+                new = (tracked or {}).get(id(value)) or Baseline(value, self._read(value))
                 new.is_optional = is_optional or (self._may_have_clients and not is_data(new.contents))
                 baselines[id(value)] = new
             baseline = baselines[id(value)]
