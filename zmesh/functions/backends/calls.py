@@ -354,7 +354,7 @@ class LocalCalls:
             error.is_of_call = True
             raise
         jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
-        return await jobs.enqueue(self.name, payload, job_id, options)
+        return await jobs.enqueue(self.name, payload, job_id, options, owner="", tags={})
 
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend:
         load("zmesh.functions.backends.job")  # It needs shared state: see ``zmesh/state/lazy_start.py``.

@@ -176,14 +176,22 @@ class LocalJob:
     async def _wait_for_end(self, store: JobStore, seen: JobSnapshot | None, limit: _TimeLimit) -> JobRecord:
         record = None if seen is None else seen.record
         blocked_reason = ""
+        scope = current_scope()
+        wait = object()
         try:
             async with asyncio.timeout(limit.left_s), aclosing(store.changes(self.id, seen)) as changes:
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
                     blocked_reason = store.obstacle_of(record)
+                    if scope is not None:
+                        reason = f"the job is waiting for job {self.id!r} of {self.function}: {blocked_reason}"
+                        scope.execution.set_obstacle(wait, reason if blocked_reason else "")
         except TimeoutError:
             pass
+        finally:
+            if scope is not None:
+                scope.execution.set_obstacle(wait, "")
         why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
         if not why and record is not None:
             why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -60,6 +60,7 @@ from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
 from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
+from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
@@ -125,6 +126,7 @@ class Execution(JobInvocation):
         self.attempt_number = record.starts
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup
+        self.set_obstacle = attempt.set_obstacle
         self._attempt = attempt
         self._context = context
         self._store = context.store
@@ -221,8 +223,9 @@ class Execution(JobInvocation):
         outcome: StoredResult | BaseException | None = None
         try:
             self._lifecycle.start()
+            set_label(self.record.uid, self._context.server.retry_policy, began + (limit_s or inf), self.function)
             try:
-                outcome = await self._call_function(data, began + (limit_s or inf))
+                outcome = await labelled(run_awaitable)(self._call_function(data))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # Any error is the job's outcome.
                 if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
                     # The task was cancelled but the job was not, as in a shutdown. Stop without storing a failure.
@@ -252,7 +255,7 @@ class Execution(JobInvocation):
         elif not isinstance(outcome, BaseException):
             history.record(began)
 
-    async def _call_function(self, data: Sequence[KeyValue], deadline: float) -> StoredResult:
+    async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
         server = self._context.server
         tracing = self._runtime.tracing
         with as_job_work(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
@@ -265,11 +268,10 @@ class Execution(JobInvocation):
             if self._claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)
-            set_label(self.record.uid, server.retry_policy, deadline, self.function)
             self._log.capture()
             try:
                 with root.entered(), LoopHooks.of(self._lifecycle.loop), self._attempt.credentials:
-                    returned = await labelled(run_awaitable)(server.run_job(self, arguments))
+                    returned = await server.run_job(self, arguments)
             except Exception:
                 await self._let_steps_finish(root)
                 raise
@@ -285,10 +287,7 @@ class Execution(JobInvocation):
         record = self.record
         values = self._journal.load(data)
         self._output.load(values)
-        if record.starts > 1:
-            self._earlier_attempts_bytes = sum(
-                len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT)
-            )
+        self._earlier_attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         # A cancelled job is run only to let it clean up. If it has recorded nothing, skip its function.
         if self._claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
@@ -304,6 +303,9 @@ class Execution(JobInvocation):
             arguments = fix_arguments(self._context.server.signature, payload, values.get(JOB_DEFAULTS))
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
+        limit = self._context.settings.key_limit
+        if limit is not None and not (record.concurrency_key or self._claim.is_cancelled):
+            await self._requeue_with_key(limit, arguments.values)
         # ``Job.unblock`` lets one attempt diverge from the job's history. Clear the flag, so that later attempts are
         # checked again.
         if record.is_unblocked:
@@ -314,6 +316,18 @@ class Execution(JobInvocation):
             self._claim.require_format_5()
             await self._journal.flush_shielded()
         return arguments.values
+
+    async def _requeue_with_key(self, limit: KeyLimit, arguments: dict[str, Any]) -> NoReturn:
+        """Compute the concurrency key that the dispatcher has left to this attempt, which then does not count."""
+        try:
+            key = limit.key_of(arguments)
+        except Exception:  # noqa: BLE001  # A user's property can raise anything.
+            # Jobs without a usable key share one, so that no limit is exceeded.
+            key = limit.key_of({})
+        record = replace(self.record, worker="", starts=self.record.starts - 1, began_ms=0, crashes=0, computed_key=key)
+        await self._claim.stop_on_error(self._claim.requeue(replace(record, state=record.unclaimed_state)))
+        self._lifecycle.stop()
+        raise asyncio.CancelledError
 
     async def _let_steps_finish(self, root: Scope) -> None:
         """Let running steps finish after the function has raised, so that a retry does not have to repeat them.
@@ -381,11 +395,9 @@ class Execution(JobInvocation):
             writes.append(Put(keys.timeline + self.record.uid, timeline))
             size += len(timeline)
         log = self._log.close()
-        for write in log:
-            writes.append(write)
-            size += len(write.value)
+        writes += log
         data_keys, kept_bytes = self._unneeded_keys()
-        size += kept_bytes
+        size += kept_bytes + sum(len(write.value) for write in log)
         writes += map(Delete, data_keys[:MAX_DELETES])
         # Look up any values from ``Job.answer`` that the job never used, so that they can be deleted below.
         writes.append(Range(prefix + JOB_ANSWER))
@@ -599,8 +611,7 @@ class Execution(JobInvocation):
             # job's log and must run only once. Only one caller's transaction will succeed.
             if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
-                state = JobState.ASKING if record.question_id else JobState.QUEUED
-                record, writes = self._end_attempt(replace(record, state=state), "moved")
+                record, writes = self._end_attempt(replace(record, state=record.unclaimed_state), "moved")
                 self._handover = record, [*self._journal.take_batch(), *writes]
             record, operations = self._handover
             await self._claim.hand_over(record, *operations)

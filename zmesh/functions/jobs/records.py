@@ -69,6 +69,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     worker_format: int = 0  # ``JOB_FORMAT`` of the worker that claimed it last; earlier versions drop this field
     is_cancelled_with_parent: bool = False
     concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
+    computed_key: str = ""  # the same hash, from a worker that has computed it for the dispatcher, until the next claim
     began_ms: int = 0  # when the latest attempt began, until that attempt has a key of its own
     cancelled_ms: int = 0  # when that attempt was cancelled
     extra_mib: Annotated[int, Meta(ge=0, le=MAX_EXTRA_MIB)] = 0  # of its arguments, beyond ``MAX_SIZE_CLASS``
@@ -81,6 +82,10 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     def generation(self) -> int:
         """How often the job was retried, automatically or by hand. Moving to another worker does not count."""
         return self.earlier_retries + self.failures
+
+    @property
+    def unclaimed_state(self) -> JobState:
+        return JobState.ASKING if self.question_id else JobState.QUEUED
 
     @property
     def is_declined(self) -> bool:
@@ -173,7 +178,7 @@ def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
     released = without_worker_fields(record) if is_blocked else record
     return replace(
         released,
-        state=JobState.ASKING if released.question_id else JobState.QUEUED,
+        state=released.unclaimed_state,
         worker="",
         is_suspended=False,
         wakes_ms=0,
@@ -238,6 +243,7 @@ class JobKeys:
         # See ``KeyLimiter``. Gates sort before holds and jobs, so a read in pages sees no gate without its claims.
         self.gate = f"{self.live}gate/"
         self.hold = f"{self.live}hold/"
+        self.computing = f"{self.live}computing"  # the uids of the jobs whose keys a new dispatcher is computing
         self.status = f"{root}status/"  # by id
         self.result = f"{root}result/"  # by id, so that one read gets it with the status
         self.timeline = f"{root}timeline/"  # by uid, once the steps are deleted

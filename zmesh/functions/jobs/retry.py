@@ -64,7 +64,7 @@ class StalledWrites:
                 del self._job_ids[function]
                 self._incidents.end(IncidentKind.JOBS_STALLED, source=function)
             if not self._job_ids:
-                self._throttle.reset()
+                self._throttle = _FullDiskThrottle()
 
 
 class _FullDiskThrottle:
@@ -86,10 +86,6 @@ class _FullDiskThrottle:
         async with self._lock:
             await asyncio.sleep(self._next_attempt_at - asyncio.get_running_loop().time())
             return await write()
-
-    def reset(self) -> None:
-        self._pause_s = 0.0
-        self._next_attempt_at = 0.0
 
 
 class _WriteRetry(StoreRetry):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from heapq import merge
@@ -26,7 +26,7 @@ from zmesh.functions.encoding import Mismatch, is_json, reader_of
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Jobs
-from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
+from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.queries.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
 from zmesh.functions.jobs.queries.filters import JobFilter, unknown_function_warning
 from zmesh.functions.jobs.queries.index import IndexedJobStore
@@ -87,43 +87,22 @@ class JobService:
     async def spawn(
         self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
     ) -> tuple[str, bool]:
-        if current_scope() is None:
-            return await self._spawn(function, arguments, job_id, owner, tags, options)
-        job_id = choose_job_id(function, arguments, job_id)  # a job must not fail because the store is unavailable
-        return await retry_until_available(self._spawn, function, arguments, job_id, owner, tags, options)
+        async def check_and_enqueue() -> tuple[str, bool]:
+            await self.check_with_worker(function, arguments)
+            return await self.enqueue(function, arguments, job_id, options, owner, tags)
 
-    async def _spawn(
-        self,
-        function: str,
-        arguments: bytes,
-        job_id: str | None,
-        owner: str,
-        tags: Mapping[str, str],
-        options: JobOptions,
-    ) -> tuple[str, bool]:
-        await self.check_with_worker(function, arguments)
-        job_id = choose_job_id(function, arguments, job_id)
-        store = await self._current_store_of(function)
-        return await self._store_job(store, job_id, arguments, owner, tags, options)
+        if current_scope() is None:
+            return await check_and_enqueue()
+        job_id = choose_job_id(function, arguments, job_id)  # a job must not fail because the store is unavailable
+        return await retry_until_available(check_and_enqueue)
 
     async def enqueue(
-        self, function: str, arguments: bytes, job_id: str | None, options: JobOptions = NO_OPTIONS
+        self, function: str, arguments: bytes, job_id: str | None, options: JobOptions, owner: str, tags: dict[str, str]
     ) -> tuple[str, bool]:
-        """Store a job of ``Remote.spawn``, which has checked the arguments. Returns its id, and whether it is new."""
+        """Store a job whose arguments have been checked. Returns its id, and whether it is new."""
         job_id = choose_job_id(function, arguments, job_id)
-        store = await self.synced_store(function)
-        return await self._store_job(store, job_id, arguments, owner="", tags={}, options=options)
-
-    async def _store_job(
-        self,
-        store: JobStore,
-        job_id: str | None,
-        arguments: bytes,
-        owner: str,
-        tags: Mapping[str, str],
-        options: JobOptions,
-    ) -> tuple[str, bool]:
-        """Within a job of this node, the new job is its child. A job of another node may belong to another mesh."""
+        store = await self._current_store_of(function)
+        # Within a job of this node, the new job is its child. A job of another node may belong to another mesh.
         scope = current_scope()
         if scope is not None and job_id is not None and self._supervisor is not None:
             parent = scope.execution
@@ -206,10 +185,8 @@ class JobService:
     async def counts(self) -> builtins.list[JobCounts]:
         found = []
         for function in await self._function_names():
-            try:
+            with suppress(Refused):  # the store has a newer policy
                 found.append(await self._store(function).index.counts())
-            except Refused:  # the store has a newer policy
-                continue
         return found
 
     async def queues(self) -> dict[str, StoreUsage]:
@@ -221,10 +198,8 @@ class JobService:
     async def schedules(self) -> builtins.list[JobSchedule]:
         found = []
         for function in await self._function_names():
-            try:
+            with suppress(Refused):  # the store has a newer policy
                 found.append(await self._store(function).schedule())
-            except Refused:  # the store has a newer policy
-                continue
         return [schedule for schedule in found if schedule is not None]
 
     async def _function_names(self, only: str | None = None) -> builtins.list[str]:

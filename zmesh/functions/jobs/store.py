@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from contextlib import aclosing, contextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -112,6 +112,7 @@ TRACEBACK_TIMEOUT_S: Final = 2.0
 DEPARTURE_TIMEOUT_S: Final = 1.0
 # Before reading a job that was just spawned, wait this long for it to finish. Short jobs then need only one read.
 SHORT_JOB_S: Final = 0.05
+SHORT_WAIT_S: Final = 0.5  # A shorter wait for a worker is not worth two writes that explain it.
 # A caller can send input to a job before the job asks for it. These constants limit the number of such early answers
 # per job, and the size of each. The queue's size limit does not cover early answers.
 MAX_EARLY_ANSWERS: Final = 100
@@ -119,6 +120,7 @@ MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 NEEDS_LATER_WORKER: Final = (
     "no worker can replay the job's history, because all run an earlier version of zmesh: start one with this version"
 )
+EARLIER_ATTEMPT: Final = "the job is waiting for its earlier attempt to end: restart that worker if it hangs"
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
 
 
@@ -465,6 +467,9 @@ class JobStore(ABC):
             return record.obstacle
         if record.format > self.worker_format:
             return NEEDS_LATER_WORKER
+        if record.worker and self._processes.has_ended(record.worker.rpartition(" ")[0]):
+            waiting = f"the job has lost its worker on {record.node}, and is waiting for another with a free slot"
+            return self.blocked_reason or self.stall_reason or record.obstacle or waiting
         is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
 
@@ -572,15 +577,26 @@ class JobStore(ABC):
         attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))
         return (put_attempt(self.keys.data(record), attempt),)
 
-    async def note_obstacle(self, job_id: str, reason: str) -> None:
-        """Show why a job that no worker runs is waiting. Only its status changes, and its next claim resets that."""
-        with suppress(NetworkError):  # The job may be gone, or the store may no longer accept this node.
-            record, status = await retry_until_available(self.read, job_id)
-            if not (record.has_ended or record.is_declined or record.worker in self._workers):
-                state = JobState.ASKING if record.question_id else JobState.QUEUED
-                value = write_record(replace(record, state=state, obstacle=reason, declined_by=()))
-                txn = Txn((unchanged(status.key, status.mod_revision),), (Put(status.key, value),))
-                await retry_until_available(self.strong.transact, txn, STORE_TIMEOUT_S)
+    def explain_wait(self, job_id: str, reason: str, until: asyncio.Future[Any]) -> None:
+        """Show why a job that no worker runs is waiting, unless the wait is short or has a reason already."""
+
+        async def explain() -> None:
+            await asyncio.wait([until], timeout=SHORT_WAIT_S)
+            with suppress(NetworkError):  # The job may be gone, or the store may no longer accept this node.
+                if not until.done():
+                    await retry_until_available(self._replace_obstacle, job_id, "", reason)
+                    await asyncio.wait([until])
+                    await retry_until_available(self._replace_obstacle, job_id, reason, "")
+
+        self._tasks.spawn(explain(), "job obstacle")
+
+    async def _replace_obstacle(self, job_id: str, before: str, after: str) -> None:
+        """Write only the status, so that the job keeps its place in the queue. Its next claim resets the status."""
+        record, status = await self.read(job_id)
+        if record.obstacle == before and not (record.has_ended or record.worker in self._workers):
+            value = write_record(replace(record, state=record.unclaimed_state, obstacle=after, declined_by=()))
+            txn = Txn((unchanged(status.key, status.mod_revision),), (Put(status.key, value),))
+            await self.strong.transact(txn, STORE_TIMEOUT_S)
 
     async def note_departure(self, worker: str) -> None:
         """Record that a worker is shutting down gracefully.

@@ -59,7 +59,7 @@ class JobOperations:
         options = _job_options(request)
         if request.arguments.get("is_checked"):
             checked = checked_job_options(options) if options else NO_OPTIONS
-            return await self._functions.jobs.enqueue(function, request.payload, request.job_id, checked)
+            return await self._functions.jobs.enqueue(function, request.payload, request.job_id, checked, "", {})
         calls = LocalCalls(self._functions, Callee(function), cast("CallOptions", options))
         return await calls.spawn(request.job_id, request.payload, partial(_spawn_as_step, calls, request.payload))
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -364,11 +364,14 @@ def test_validator_that_hangs_while_its_key_is_computed_delays_only_its_own_job(
     async def main():
         async with Mesh(tmp_path) as mesh, asyncio.timeout(PATIENCE_S):
             node = await mesh.node("a")
-            orders = Order("hangs"), Order("plain"), Order("needs the loop")
-            hung, *others = [await node.remote(work).spawn(order) for order in orders]
+            hung, *_ = [await node.remote(work).spawn(Order("hangs")) for _ in range(40)]
+            others = [await node.remote(work).spawn(Order(name)) for name in ("plain", "needs the loop")]
             validator_may_return.clear()
             await node.serve(work)
             assert [await job.result() for job in others] == [False, False]
+            async with aclosing(hung.watch()) as statuses:
+                while "cancel it if a validator hangs" not in (await anext(statuses)).obstacle:
+                    pass
             validator_may_return.set()
             assert await hung.result()
 

@@ -91,6 +91,8 @@ class JobQueue:
             self.key_limiter.update_gate(entry)
         elif self.key_limiter is not None and entry.key.startswith(keys.hold):
             self.key_limiter.update_hold(entry)
+        elif self.key_limiter is not None and entry.key == keys.computing and is_initial:
+            self.key_limiter.suspects = entry.value.decode(errors="replace")
 
     def _update_worker(self, name: str, *, is_registered: bool) -> None:
         if is_registered:

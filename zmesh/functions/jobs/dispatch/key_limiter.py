@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, insort
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
@@ -17,12 +17,11 @@ from zmesh.functions.jobs.records import JobRecord, page_at
 from zmesh.functions.jobs.replay.arguments import fix_arguments
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.settings import KeyLimit
-from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.jobs.store import EARLIER_ATTEMPT, JobStore
 from zmesh.functions.server import FunctionServer
-from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import ThreadPool
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
-from zmesh.state.protocol.kv_store import Get, KeyValue
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Txn
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 # A *gate* is a counter in the store that detects simultaneous claims of jobs (see ``KeyLimiter``). Concurrency keys are
@@ -31,7 +30,9 @@ from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 GATE_DIGITS: Final = 2
 # If a job's concurrency key takes longer than this to compute, later jobs are queued without waiting for it.
 SLOW_KEY_S: Final = 1.0
-KEY_THREADS: Final = 32
+SLOW_KEY: Final = "the job is waiting for its concurrency key to be computed: cancel it if a validator hangs"
+# Threads start on demand. The limit is high, because a validator that hangs keeps its thread for good.
+KEY_THREADS: Final = 1024
 # An incident is reported when jobs have waited this long for a concurrency key that other jobs hold.
 STALLED_KEY_S: Final = 600.0
 
@@ -77,16 +78,22 @@ class KeyLimiter:
     A thread can outlive a job that was cancelled or has timed out. That thread must still count toward the limit. So
     each attempt also writes a marker to the store, called a *hold*. The hold is deleted when the attempt's last thread
     ends, or when the worker's lease expires.
+
+    Computing a key runs user code, which may crash or hang the process. So while a dispatcher computes the keys of jobs
+    that are older than itself, it lists them in the store. Its successor leaves the listed jobs to the workers, which
+    compute their keys in an attempt. A crash or a hang then counts against the job.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
+        self.suspects = ""  # the uids that an earlier dispatcher has listed
+        self._first_revision = 0  # of this dispatcher's first read
         self._store = store
         self._signature = server.signature
         # Computing a key runs user code. A separate thread pool keeps slow code from delaying other jobs.
         self._threads = ThreadPool(server.threads.loop, "concurrency keys", KEY_THREADS, server.threads.network)
         self._limit = limit
         self._ready = ready
-        self._groups: dict[str, _KeyGroup] = {}
+        self._groups = defaultdict[str, _KeyGroup](_KeyGroup)
         self._gate_versions: dict[str, int] = {}
         self._stalls = _StalledKeys(store)
         self._wakeup = asyncio.Event()
@@ -95,9 +102,9 @@ class KeyLimiter:
         # ``_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
         self._keys: dict[str, tuple[str, str]] = {}
         # ``_held_keys`` has the concurrency key that each job currently holds.
-        # ``_holds`` has one store key for each attempt of the job that is still running.
+        # ``_holds`` has a store key for each attempt of the job that is still running, with a future for its end.
         self._held_keys: dict[str, str] = {}
-        self._holds: dict[str, dict[str, None]] = {}
+        self._holds: dict[str, dict[str, asyncio.Future[None]]] = {}
         # An unclaimed job passes through three stages: its arguments are read, its concurrency key is computed, and it
         # waits until that key is below its limit.
         self._unread: OrderedDict[str, _FreeJob] = OrderedDict()
@@ -136,6 +143,8 @@ class KeyLimiter:
 
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
         """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
+        if record.worker or record.uid in self.suspects:
+            self._keys.setdefault(job_id, (record.uid, ""))
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_gate(self, entry: KeyValue) -> None:
@@ -146,10 +155,10 @@ class KeyLimiter:
         key = name.partition(" ")[0]
         is_known = entry.key in self._holds.get(job_id, ())
         if entry.version and not is_known:
-            self._holds.setdefault(job_id, {})[entry.key] = None
+            self._holds.setdefault(job_id, {})[entry.key] = asyncio.Future()
             self._count_holder(key, job_id, +1)
         elif is_known and not entry.version:
-            del self._holds[job_id][entry.key]
+            self._holds[job_id].pop(entry.key).set_result(None)
             if not self._holds[job_id]:
                 del self._holds[job_id]
                 if job_id in self._behind_hold:
@@ -182,18 +191,19 @@ class KeyLimiter:
         uid, key = self._keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
             self._behind_hold[job.job_id] = job
+            self._store.explain_wait(job.job_id, EARLIER_ATTEMPT, next(iter(self._holds[job.job_id].values())))
         elif job.job_id in self._held_keys:
             self._admit(job)
         elif uid != job.uid:
             self._unread[job.job_id] = job
             self._wakeup.set()
         elif not key:
-            # Computing the concurrency key has failed. Admit the job anyway, so that a worker can either compute the
-            # key or report the error.
+            # Computing the concurrency key has failed, or is unsafe. Admit the job anyway, so that a worker can either
+            # compute the key or report the error.
             self._admit(job)
         else:
             self._waiting[job.job_id] = job
-            insort(self._group(key).waiting, job)
+            insort(self._groups[key].waiting, job)
             self._refill(key)
             self._ready.wakeup.set()  # The dispatcher tells its own worker about ``delays_jobs``.
 
@@ -209,17 +219,12 @@ class KeyLimiter:
             self._refill(key)
 
     def _count_holder(self, key: str, job_id: str, change: int) -> None:
-        holders = self._group(key).holders
+        holders = self._groups[key].holders
         holders[job_id] += change
         if not holders[job_id]:
             del holders[job_id]
             self._stalls.end(key)
         self._refill(key)
-
-    def _group(self, key: str) -> _KeyGroup:
-        if key not in self._groups:
-            self._groups[key] = _KeyGroup()
-        return self._groups[key]
 
     def _refill(self, key: str) -> None:
         """Put a key's first waiting jobs into the ready queue, one for each free slot of the key.
@@ -270,7 +275,8 @@ class KeyLimiter:
         jobs = list(islice(self._unread.values(), MAX_TXN_OPERATIONS))
         reads = tuple(Get(self._store.keys.data_by_uid(job.uid) + JOB_ARGUMENTS) for job in jobs)
         done = await retry_until_available(self._store.strong.read, reads, STORE_TIMEOUT_S)
-        futures: dict[_FreeJob, _KeyFuture] = {}
+        self._first_revision = self._first_revision or done.revision
+        arguments: dict[_FreeJob, list[KeyValue]] = {}
         loaded_bytes = 0
         for index, job in enumerate(jobs):
             page = page_at(done, index)
@@ -281,20 +287,38 @@ class KeyLimiter:
             loaded_bytes += sum(len(entry.value) for entry in stored)
             if self._unread.get(job.job_id) is job:
                 self._computing[job.job_id] = self._unread.pop(job.job_id)
-                futures[job] = self._threads.run(partial(compute_key, self._signature, self._limit, stored)).future
-        if futures:
-            await self._place_in_order(futures)
+                arguments[job] = stored
+        is_listed = any(job.revision <= self._first_revision for job in arguments)
+        if is_listed:
+            await self._list_computing()
+        await self._compute_in_order(arguments)
+        if is_listed:
+            await self._list_computing()
 
-    async def _place_in_order(self, futures: dict[_FreeJob, _KeyFuture]) -> None:
-        # Wait for the whole batch first, so that its jobs enter the queue together and are ordered by priority.
-        await asyncio.wait(futures.values(), timeout=SLOW_KEY_S)
+    async def _list_computing(self) -> None:
+        key = self._store.keys.computing
+        uids = " ".join(job.uid for job in self._computing.values())
+        txn = Txn((), (Put(key, uids.encode()) if uids else Delete(key),))
+        await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
+
+    async def _compute_in_order(self, arguments: dict[_FreeJob, list[KeyValue]]) -> None:
+        futures = {job: self._threads.run(partial(self._key_of, stored)).future for job, stored in arguments.items()}
+        # Wait for the whole batch while it progresses, so that its jobs are queued together and ordered by priority.
+        finished = pending = set(futures.values())
+        while finished and pending:
+            finished, pending = await asyncio.wait(pending, timeout=SLOW_KEY_S)
         for job, future in futures.items():
-            if not future.done():
-                await asyncio.wait([future], timeout=SLOW_KEY_S)
             if future.done():
                 self._place_computed(job, future)
             else:
                 future.add_done_callback(partial(self._place_computed, job))
+                self._store.explain_wait(job.job_id, SLOW_KEY, future)
+
+    def _key_of(self, stored: Sequence[KeyValue]) -> str:
+        """Runs user code, such as validators, so it can block or raise anything. Returns "" for a deleted job."""
+        if not stored:
+            return ""
+        return self._limit.key_of(fix_arguments(self._signature, caller_of(stored[0].value)[1], None).values)
 
     def _place_computed(self, job: _FreeJob, future: _KeyFuture) -> None:
         if self._computing.get(job.job_id) is job:
@@ -302,16 +326,6 @@ class KeyLimiter:
             key, error = future.result()
             self._keys[job.job_id] = job.uid, key if error is None else ""
             self._place(job)
-
-
-def compute_key(signature: Signature, limit: KeyLimit, stored: Sequence[KeyValue]) -> str:
-    """Return the concurrency key for a job's stored arguments, or "" if the job has been deleted.
-
-    This runs user code, such as argument validators. It can therefore block, or raise any exception.
-    """
-    if not stored:
-        return ""
-    return limit.key_of(fix_arguments(signature, caller_of(stored[0].value)[1], None).values)
 
 
 class _StalledKeys:

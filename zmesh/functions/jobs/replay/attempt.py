@@ -116,12 +116,10 @@ class AttemptContext:
             self.journal.flush_soon()
 
     def set_obstacle(self, owner: object, reason: str) -> None:
-        """Show in the job's status why the job is waiting, until ``clear_obstacle(owner)`` is called."""
-        self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
-        self.journal.flush_soon(0.0)
-
-    def clear_obstacle(self, owner: object) -> None:
-        if self._obstacles.pop(owner, None) is not None:
+        """Show in the job's status why ``owner``, a part of the job, is waiting. An empty reason ends that."""
+        if reason:
+            self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
+        if reason or self._obstacles.pop(owner, ""):
             self.journal.flush_soon(0.0)
 
     def _on_idle(self) -> None:

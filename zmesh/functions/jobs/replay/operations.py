@@ -121,7 +121,7 @@ class Outage:
             raise self._first_error from None
 
     def end(self) -> None:
-        self._attempt.clear_obstacle(self)
+        self._attempt.set_obstacle(self, "")
 
 
 class StepOperation(Work):
@@ -378,6 +378,13 @@ class InputOperation(Work):
         stored = await claim.stop_on_error(retry_until_available(strong.value, key, STORE_TIMEOUT_S))
         if stored is None:
             return None
+        if claim.record.starts > 1:
+            # A validator of the answer may have crashed the last worker, which counts only if the job is not suspended.
+            attempt.slot.hold()
+            try:
+                await attempt.journal.flush_shielded()
+            finally:
+                attempt.slot.release()
         try:
             return stored.value, self._decode(stored.value)
         except Mismatch as error:

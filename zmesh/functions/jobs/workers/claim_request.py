@@ -10,15 +10,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import InvalidArguments, LeaseGone, MinorityPartition
-from zmesh.functions.jobs.dispatch.key_limiter import compute_key
+from zmesh.errors import LeaseGone, MinorityPartition
 from zmesh.functions.jobs.dispatch.messages import Offer
 from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, load_all
 from zmesh.functions.jobs.status import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, ReadResult, Txn, TxnDone
-from zmesh.state.strong.access_check import JOB_ARGUMENTS
 
 # After this many crashes, a job is a poison candidate: it may be their cause. A node runs one candidate at a time.
 POISON_CRASHES: Final = 2
@@ -77,22 +75,6 @@ class ClaimRequest:
         # This is when the worker sent the last request that confirmed its registration.
         self._confirmed_at = 0.0
         self._data: ReadResult | None = None  # the first page of the job's data
-
-    async def missing_key(self) -> str:
-        """Compute the job's concurrency key if the dispatcher could not. Returns "" if there is no key to report."""
-        limit = self._context.settings.key_limit
-        if limit is None or self._concurrency_key:
-            return ""
-        key = self._keys.data(self._queued) + JOB_ARGUMENTS
-        stored = await retry_until_available(self._strong.value, key, STORE_TIMEOUT_S)
-        arguments = await load_all(self._strong, [] if stored is None else [stored])
-        try:
-            return compute_key(self._context.server.signature, limit, arguments)
-        except InvalidArguments:
-            return ""
-        except Exception:  # noqa: BLE001  # A user's validator or property can raise anything.
-            # Jobs without a usable key share one, so that no limit is exceeded.
-            return limit.key_of({})
 
     async def write(self) -> JobRecord | None:
         """Claim the job. Returns its new record, or None if this worker must not run it. Raises the store's errors."""
@@ -172,6 +154,7 @@ class ClaimRequest:
             changed_ms=now_ms,
             began_ms=now_ms if will_start else 0,
             cancelled_ms=0,
+            computed_key="",
             is_suspended=False,
             wakes_ms=0,
             obstacle="",
@@ -182,9 +165,10 @@ class ClaimRequest:
 
     async def _isolate_poison_candidate(self) -> None:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
+        self._store.explain_wait(self._job_id, WAITS_AS_SUSPECT, asyncio.current_task() or self._loop.create_future())
         # A job that need not wait keeps its slot, which a job with a lower priority would otherwise take.
         # The callback runs only if ``acquire`` suspends, which it can do even while ``locked()`` is false.
-        on_wait = self._loop.call_soon(self._begin_waiting)
+        on_wait = self._loop.call_soon(self._release_slot)
         await self._isolation.acquire()
         on_wait.cancel()
         self._isolation_timer = self._loop.call_later(MAX_ISOLATION_S, self.release_isolation)
@@ -192,10 +176,9 @@ class ClaimRequest:
             await self._context.slots.take()
             self.has_slot = True
 
-    def _begin_waiting(self) -> None:
+    def _release_slot(self) -> None:
         self.has_slot = False
         self._context.slots.leave()
-        self._context.tasks.spawn(self._store.note_obstacle(self._job_id, WAITS_AS_SUSPECT), "job obstacle")
 
     def release_isolation(self) -> None:
         """Let the next poison candidate run."""

@@ -66,7 +66,7 @@ def _eviction_writes(keys: JobKeys, job_id: str, record: JobRecord, hang: Hang) 
     record = replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", began_ms=0, changed_ms=hang.at_ms)
     policy = hang.suspects.get(record.uid)
     if policy is None and (hang.suspects or record.starts < MAX_FREE_STARTS):
-        record = replace(record, state=JobState.ASKING if record.question_id else JobState.QUEUED)
+        record = replace(record, state=record.unclaimed_state)
         return *keys.open_writes(job_id, record), put_attempt(keys.data(record), attempt)
     if policy is None or not hang.is_certain:
         return ()

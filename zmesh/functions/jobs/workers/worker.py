@@ -26,6 +26,7 @@ from zmesh.functions.jobs.records import JOB_CHILD, children_in, page_at, read_r
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.store import EARLIER_ATTEMPT
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 from zmesh.functions.jobs.workers.held_limits import HeldLimits
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
@@ -395,8 +396,10 @@ class Worker:
         earlier = self._shared.attempts.get((self._store.function, job_id))
         if earlier is not None:
             self._defer(job_id)
-        if record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
-            self._client.give_back(job_id)
+        lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
+        key = record.computed_key if record is not None and lacks_key else ""
+        if key or record is None or earlier is not None or not (self._may_claim() and self._client.take_slot()):
+            self._client.give_back(job_id, key)
             return
         if self._client.dropped.pop(job_id, None) is not None:
             self._client.ask_soon()
@@ -417,6 +420,7 @@ class Worker:
             self._client.ask_soon()
             earlier = self._shared.attempts[self._store.function, job_id]
             earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
+            self._store.explain_wait(job_id, EARLIER_ATTEMPT, earlier)
 
     def _on_earlier_attempt_done(self, job_id: str, _attempt: object) -> None:
         del self._client.deferred[job_id]
@@ -462,10 +466,6 @@ class Worker:
 
     async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
         try:
-            concurrency_key = await claim.missing_key()
-            if concurrency_key:
-                self._client.give_back(job_id, concurrency_key)
-                return
             record = await claim.write()
             if record is None:
                 return
