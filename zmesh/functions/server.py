@@ -153,9 +153,10 @@ class FunctionServer:
         began = self._clock()
         try:
             arguments = signature.read_arguments(payload)
-        except BaseException:
+        except BaseException as error:
             self.history.record_error(began)
             self._forgo(message)
+            raise_as_failure(error)
             raise
         if self._access.policy is not None:
             SERVING.set(self)
@@ -193,8 +194,9 @@ class FunctionServer:
         began = self._clock()
         try:
             arguments = context.run(self.signature.read_arguments, payload)
-        except BaseException:
+        except BaseException as error:
             self.history.record_error(began)
+            raise_as_failure(error)
             raise
         if self._access.policy is not None:
             context.run(SERVING.set, self)
@@ -239,15 +241,22 @@ class FunctionServer:
         if payload == DESCRIBE:
             return self._description
         if not payload.startswith(AS_JSON):
-            self.signature.read_arguments(payload.removeprefix(DESCRIBE))
+            self._validated(payload.removeprefix(DESCRIBE))
             return b""
         packed = payload.removeprefix(AS_JSON)
-        arguments = self.signature.read_arguments(packed)
+        arguments = self._validated(packed)
         try:
             given = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
             return self.signature.arguments_as_json({name: arguments[name] for name in given})
         except (Mismatch, msgspec.DecodeError) as error:
             raise InvalidArguments(f"{self.name}: the arguments cannot be serialized as JSON: {error}") from None
+
+    def _validated(self, payload: bytes) -> dict[str, Any]:
+        try:
+            return self.signature.read_arguments(payload)
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
 
     def _forgo(self, message: ReceivedMessage) -> None:
         """Release any concurrency slot reserved for ``message``. Call this when the function will not be run."""

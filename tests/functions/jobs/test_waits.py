@@ -1,6 +1,8 @@
 """A job that waits says why, and continues when the cause is gone."""
 
 import asyncio
+import sys
+import traceback
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +18,7 @@ from tests.functions.jobs.workers.test_worker import wait_for_ever
 from tests.support.directed import directed
 from tests.support.meshes import simulated
 from zmesh import JobState
+from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.state.protocol.kv_store import Put
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, from_caller
 from zmesh.testing import Rule
@@ -149,6 +152,43 @@ async def test_a_job_whose_argument_crashes_the_dispatcher_fails_and_the_others_
     assert await count_crashes_until_end(rig, bad) == 1 + 3
     assert (await rig.store.call(bad.status)).error_type == "NodesLost"
     await rig.store.call(good.result, 1.0)
+    on_deadly_order.append(lambda: None)
+    assert await rig.store.call(bad.arguments_json) == b'{"order":{"customer":"deadly"}}'
+    assert on_deadly_order.pop()  # No worker has validated the arguments again.
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+@simulated
+async def test_a_validator_that_exits_fails_only_its_job_or_call(mesh, is_async):
+    @dataclass
+    class Command:
+        text: str
+
+        def __post_init__(self):
+            sys.exit(2)
+
+    async def run_async(command: Command) -> None: ...
+
+    def run_plain(command: Command) -> None: ...
+
+    node = await serving(mesh, zmesh.function(name="run", durable=True)(run_async if is_async else run_plain))
+    job = await node.remote("run").spawn(command={"text": "--help"})
+    for outcome in job.result(), node.remote("run")(command={"text": "--help"}):
+        with pytest.raises(zmesh.HandlerFailed, match="SystemExit"):
+            await outcome
+
+
+@simulated
+async def test_a_hang_in_a_validator_is_attributed_to_its_job(mesh):
+    async def ship(order: Order) -> None: ...
+
+    labels = []
+    node = await mesh.node("worker")
+    job = await node.remote(zmesh.function(durable=True)(ship)).spawn(Order("deadly"))
+    on_deadly_order.append(lambda: labels.extend(read_label(frame.name) for frame in traceback.extract_stack()))
+    await node.serve(ship)
+    await job.result()
+    assert [label.uid for label in labels if label] == [job.id]
 
 
 @on_rig

@@ -15,6 +15,7 @@ from zmesh.errors import HandlerFailed, JobCancelled, MinorityPartition, Request
 from zmesh.functions.encoding import is_json, read_untyped, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
+from zmesh.functions.jobs.dispatch.key_limiter import SLOW_KEY
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.output.reader import OutputReader
 from zmesh.functions.jobs.records import JobRecord, item_at, read_record
@@ -222,7 +223,10 @@ class LocalJob:
         if stored is None:
             return None
         _, arguments = caller_of(stored)
-        typed = None if is_json(arguments) else await store.catalog.arguments_json(self.function, arguments)
+        # A worker runs the validators to write the types, and those may be what has hung or crashed workers.
+        is_suspect = record.error_type in ("WorkerHung", "NodesLost") or record.obstacle == SLOW_KEY
+        is_untyped = is_suspect or is_json(arguments)
+        typed = None if is_untyped else await store.catalog.arguments_json(self.function, arguments)
         return typed or untyped_json(arguments or b"{}", is_json=is_json(arguments))
 
     async def children(self) -> list[JobStatus]:

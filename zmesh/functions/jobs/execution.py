@@ -64,7 +64,7 @@ from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
-from zmesh.functions.thread_pool import ThreadPool
+from zmesh.functions.thread_pool import ThreadPool, as_failure
 from zmesh.messaging.job_work import as_job_work
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
@@ -231,6 +231,8 @@ class Execution(JobInvocation):
                     # The task was cancelled but the job was not, as in a shutdown. Stop without storing a failure.
                     self._lifecycle.stop()
                 outcome = error
+            except SystemExit as error:  # A validator or a serializer may call ``sys.exit``.
+                outcome = as_failure(error)
             self._lifecycle.end()
             self._count_attempt(outcome, began)
             await (self._storing_timeout or self._store_outcome(outcome))

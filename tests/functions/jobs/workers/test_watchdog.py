@@ -140,7 +140,7 @@ async def test_a_job_that_waits_for_its_own_earlier_attempt_is_reported(mesh):
     await job.retry()
     try:
         await asyncio.sleep(30.0)
-        assert (await job.status()).obstacle.startswith("no progress")
+        assert (await node.jobs.counts())[0].obstacle.startswith("no progress")
     finally:
         may_end.set()
     await job.result()
