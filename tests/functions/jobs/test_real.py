@@ -144,9 +144,10 @@ def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job
             await network.serve(overflow)
             job = await network.remote(overflow).spawn()
             await until(job, zmesh.JobState.ASKING)
+            # etcd counts a write only after its next flush.
             async with asyncio.timeout(PATIENCE_S):
-                while (await network.state.strong_usage()).used_bytes <= 2**20:  # noqa: ASYNC110  # etcd counts late
-                    await asyncio.sleep(0.05)
+                while (await network.state.strong_usage()).used_bytes <= 2**20:
+                    pass
             with pytest.raises(zmesh.HandlerFailed, match="StoreFull"):
                 await network.remote(note)("call")
             await job.answer(True)
