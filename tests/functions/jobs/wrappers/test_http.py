@@ -345,6 +345,7 @@ async def test_a_long_failure_that_the_job_handles_is_replayed_in_full(mesh, sta
     assert await (await spawn_with_restarts(mesh, ask)).result()
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_failure_that_is_too_long_to_record_blocks_the_replay(mesh):
     client = client_of(lambda _: httpx.Response(500, content=os.urandom(MAX_LARGE_ERROR_BYTES)))
@@ -392,7 +393,10 @@ async def test_a_granted_credential_is_replayed_but_cannot_be_read_in_the_store(
     await node.serve(ask, middleware=[restart_after_every_step])
     job = await node.remote(ask).spawn()
     await until(job, zmesh.JobState.ASKING)
-    assert KEY.encode() not in await readable_bytes(node)
+    data = await readable_bytes(node)
+    assert KEY.encode() not in data
+    # This class makes an earlier worker decline a failure of which it could read nothing.
+    assert (b"EncryptedFailure" in data) == ("X-Auth-Token" in response.get("headers", ()))
     await job.answer("yes")
     assert await job.result()
 
@@ -436,6 +440,22 @@ async def test_a_sent_credential_appears_in_no_error_traceback_or_log(mesh, capl
     assert KEY.encode() not in data
     assert KEY[::-1].encode() not in data
     assert not any(KEY in caplog.handler.format(each) for each in caplog.records if each.name == "zmesh.jobs")
+
+
+@simulated
+async def test_a_job_that_catches_the_error_of_a_request_gets_no_credential(mesh):
+    def refuse(request):
+        raise httpx.LocalProtocolError(f"Illegal header value {request.headers['X-Key']}")
+
+    @zmesh.function(durable=True)
+    async def ask() -> str:
+        try:
+            return (await client_of(refuse).get(URL, headers={"X-Key": KEY})).text
+        except httpx.LocalProtocolError as error:
+            return str(error)
+
+    node = await serving(mesh, ask)
+    assert await (await node.remote(ask).spawn()).result() == f"Illegal header value {'*' * len(KEY)}"
 
 
 @simulated
