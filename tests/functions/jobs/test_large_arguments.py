@@ -17,6 +17,7 @@ from zmesh.functions.jobs.replay.mutations.baselines import BYTES_PER_ITEM, MAX_
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.steps import Step
 from zmesh.functions.values.mismatch import warn_once
+from zmesh.testing import FakeContext
 
 pytestmark = pytest.mark.computes
 
@@ -161,10 +162,10 @@ def test_a_change_that_may_reach_beyond_the_limits_is_not_restored_in_part(case)
         replayed(make(), recorded(make(), change))
 
 
-def written_by_0_6(path, kind, sizes, edit):
+def written_by_0_6(path, kind, sizes, edit, is_shared=False):
     """Version 0.6 had no limits, so its histories have changes to any object."""
     patch = [path, kind, sizes, False, msgspec.msgpack.encode(edit), ""]
-    return msgspec.msgpack.encode([bytes(16), [patch], False, ""])
+    return msgspec.msgpack.encode([bytes(16), [patch], is_shared, ""])
 
 
 @pytest.mark.parametrize("count", [2 * MAX_OBJECTS, MANY])
@@ -186,10 +187,40 @@ def test_a_stored_change_is_not_made_to_a_large_dict_that_the_job_has_changed():
         watch.restore(written_by_0_6([0], "MAPPING", [MANY, MANY - 1], [[7]]))
 
 
-def test_a_stored_change_is_not_made_to_an_object_that_a_concurrent_step_has_moved_there():
+def concurrent_watches(value):
     objects = WatchedObjects(None)
+    return [ArgumentWatch(objects, name, name, {0: value}, may_have_clients=False) for name in "ab"]
+
+
+def test_a_stored_change_beyond_the_limits_keeps_a_concurrent_step_from_running_again():
+    first, second = concurrent_watches(records())
+    first.restore(written_by_0_6([0, 903, "tags"], "SEQUENCE", [0, 1], ["a"], is_shared=True))
+    assert second.is_entangled
+
+
+def test_a_step_that_shares_a_large_list_records_only_what_it_has_appended():
+    value = [[0] * MANY, []]
+    first, second = concurrent_watches(value)
+    value[1].append("a")
+    first.record(1000)
+    first.advance()
+    value[0].append("b")
+    assert replayed([[0] * MANY, ["a"]], second.record(1000)) == value
+
+
+def test_a_step_without_an_id_gets_the_earlier_value_of_a_large_list_that_the_job_refills():
+    async def job(context):
+        batch = [1] * MANY
+        step = context.step(sum, batch)
+        batch.clear()
+        return await step
+
+    assert asyncio.run(job(FakeContext())) == MANY
+
+
+def test_a_stored_change_is_not_made_to_an_object_that_a_concurrent_step_has_moved_there():
     value = records()
-    first, second = (ArgumentWatch(objects, name, name, {0: value}, may_have_clients=False) for name in "ab")
+    first, second = concurrent_watches(value)
     del value[0]
     first.record(1000)
     first.advance()
