@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.etcds import Etcd, SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
+from zmesh import StrongValue
 from zmesh.base.config import parse_etcd_address
 from zmesh.base.http import etcd_client as module
 from zmesh.errors import (
@@ -376,6 +377,22 @@ async def test_a_watch_from_before_a_compaction_says_so(etcd: Etcd) -> None:
                 await anext(watching)
         async with aclosing(one.watch(Range(""), last.revision)) as watching:
             assert [change.value for change in await anext(watching)] == [b"2"]
+
+
+@pytest.mark.parametrize("before", [b"1", None], ids=["present", "absent"])
+@in_loop
+async def test_a_watch_of_a_key_that_has_missed_nothing_outlasts_a_compaction(etcd: Etcd, before: bytes | None) -> None:
+    async with store(etcd.address, f"idle-{bool(before)}") as one:
+        key = StrongValue(one, "k", PATIENCE_S)
+        await key.compare_and_set(None, before)
+        async with aclosing(key.watch()) as values:
+            assert await anext(values) == before
+            await key.put(b"2")
+            last = await one.transact(put("other"), PATIENCE_S)
+            await administer(etcd, "kv/compaction", {"revision": last.revision})
+            assert await anext(values) == b"2"
+            await key.put(b"3")
+            assert await anext(values) == b"3"
 
 
 @in_loop

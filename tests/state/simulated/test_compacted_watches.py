@@ -71,6 +71,27 @@ async def test_watch_of_a_key_continues_if_it_has_missed_nothing(mesh, before, m
 
 
 @simulated
+async def test_watch_continues_from_the_last_change_that_it_has_received(mesh):
+    node = await mesh.node("desk")
+    key = node.state.strong("limit", int)
+    store = node.state._backend.strong
+    watch = store.watch_pausable
+
+    async def break_after_one_change(watched, since):
+        store.watch_pausable = watch
+        async with aclosing(watch(watched, since)) as batches:
+            yield await anext(batches)
+        raise ChangesGone
+
+    store.watch_pausable = break_after_one_change
+    async with aclosing(key.watch()) as values:
+        assert await anext(values) is None
+        for value in 1, 2, 3:
+            await key.put(value)
+            assert await anext(values) == value
+
+
+@simulated
 async def test_watch_from_a_compacted_revision_begins_only_if_its_key_is_older(mesh):
     node = await mesh.node("desk")
     key = node.state.strong("limit", int)
