@@ -12,6 +12,7 @@ from tests.functions.jobs.programs import BRANCHES, LEAVES, Node, World, functio
 from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
 from tests.support.directed import directed
 from zmesh import JobState
+from zmesh.functions.jobs.workers.claim_request import MAX_ISOLATION_S, WAITS_AS_SUSPECT
 
 pytestmark = pytest.mark.computes
 # Set this variable to try other programs. Its name cannot start with ZMESH_, because conftest.py removes those.
@@ -43,7 +44,6 @@ class Trial:
         return program
 
     async def restart(self, *, is_crash=False):
-        """After two crashes without an outcome between them, the jobs would run one at a time as poison candidates."""
         if not is_crash:
             await self.worker.leave()
         await self.worker.start()
@@ -52,6 +52,15 @@ class Trial:
         await self.serve()
         await self.worker.call(self.worker.network.registry.wait_for_nodes, 2)
         await asyncio.sleep(1.0)  # until it has claimed the jobs
+        # After two crashes without an outcome between them, jobs resume one at a time, and say so.
+        while await self.has_suspects():  # noqa: ASYNC110  # simulated time
+            await asyncio.sleep(MAX_ISOLATION_S)
+
+    async def has_suspects(self):
+        async def list_jobs():
+            return await self.store.network.jobs.list()
+
+        return any(job.obstacle == WAITS_AS_SUSPECT for job in await self.store.call(list_jobs))
 
     async def statuses(self):
         return {seed: await self.store.call(job.status) for seed, job in self.jobs.items()}
@@ -102,7 +111,7 @@ def in_simulator(run):
         await trial.start()
         found.append(await run(trial))
 
-    directed(test, longest_s=300.0)()
+    directed(test, longest_s=900.0)()
     return found[0]
 
 
