@@ -6,7 +6,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
@@ -697,8 +697,7 @@ class Execution(JobInvocation):
         self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
     ) -> T:
         scope = self._scope()
-        outage = Outage(self._attempt, f"its call of {function}", limit_s)
-        try:
+        with closing(Outage(self._attempt, f"its call of {function}", limit_s)) as outage:
             while outage.covers(error) and not self.is_stopped:
                 async with scope.waiting():
                     with thread_waiting(scope):
@@ -707,8 +706,6 @@ class Execution(JobInvocation):
                     return await call()
                 except NetworkError as next_error:
                     error = next_error
-        finally:
-            outage.end()
         if isinstance(error, HandlerFailed) and error.agent_id is not None and not error.is_expected:
             node = self._store.catalog.node_of(error.agent_id)
             if node is not None:

@@ -137,7 +137,7 @@ class Driver:
     def _match(self, operation: JobOperation, entry: Entry) -> None:
         operation.entry = entry
         self._matched[entry.key] = operation
-        if not self._history.is_ordered(entry):
+        if entry.of_try not in self._history.ordered:
             self._queue_unordered(operation, entry)
 
     def _queue_unordered(self, operation: JobOperation, entry: Entry) -> None:
@@ -245,7 +245,7 @@ class Driver:
         elif not self._release_held():
             if self.finished:
                 await self._record_turn()
-            elif (self._held or self._matched) and not (self.running or self._recorder.is_closed):
+            elif (self._held or self._matched) and not (self.running or self._clock.is_closed):
                 if not await self._wait_for_code(self._clock.seconds_until(0)):
                     await self._depart()
             else:
@@ -400,7 +400,7 @@ class Driver:
         while events and events[0].action is Action.DELIVER and events[0].position[0] == self._recorder.turn:
             event = events.popleft()
             self._clock.move_to(event.position[1])
-            self._history.unorder(event.entry)
+            self._history.ordered.discard(event.entry.of_try)
             if (operation := self._matched.get(event.entry.key)) is not None:
                 self._deliver(operation)
         await self._settle_if_concurrent()
@@ -542,8 +542,8 @@ class Driver:
         return False
 
     def _unorder(self, entry: Entry) -> None:
-        if self._history.is_ordered(entry):
-            self._history.unorder(entry)
+        if entry.of_try in self._history.ordered:
+            self._history.ordered.remove(entry.of_try)
             if (operation := self._matched.get(entry.key)) is not None:
                 self._queue_unordered(operation, entry)
 

@@ -199,10 +199,11 @@ class ScopeHistory:
         self.cancelled_at: Position | None = None
         # This is true if an operator let the job continue with code that does not match its history.
         self.is_unblocked = False
+        # These are the recorded failures that the replay delivers again, and the operations that have begun.
+        self.failures: dict[Try, Entry] = {}
+        self.opened: dict[Try, Entry] = {}
+        self.ordered: set[Try] = set()
         self._results: dict[str, Entry] = {}
-        self._failures: dict[Try, Entry] = {}
-        self._open: dict[Try, Entry] = {}
-        self._ordered: set[Try] = set()
         self._late: set[Try] = set()
         entries = sorted(entries, key=lambda entry: entry.ended)
         if entries:
@@ -223,17 +224,17 @@ class ScopeHistory:
                 # The job was retried after this failure, so the operation starts afresh: forget its deadline and retry
                 # count. A sleep is the exception, and keeps its deadline.
                 if entry.step.kind != OperationKind.SLEEP:
-                    self._open.pop(entry.of_try, None)
+                    self.opened.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
-                self._open[entry.of_try] = entry
+                self.opened[entry.of_try] = entry
             else:
                 kept.append(entry)
         for entry in kept:
             if entry.outcome in FAILURES:
-                self._failures[entry.of_try] = entry
+                self.failures[entry.of_try] = entry
             elif entry.outcome is EntryOutcome.RESULT:
                 self._results[entry.name] = entry
-        unfinished = [entry for entry in self._open.values() if self.find(entry.of_try) is None]
+        unfinished = [entry for entry in self.opened.values() if self.find(entry.of_try) is None]
         events = []
         for entry in kept + unfinished:
             events += self._expect(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
@@ -253,7 +254,7 @@ class ScopeHistory:
             self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
         if entry.outcome is EntryOutcome.CANCELLED:
             return [ReplayEvent(entry.ended, Action.CANCEL, entry)]
-        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self._failures:
+        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self.failures:
             self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
@@ -269,28 +270,14 @@ class ScopeHistory:
             self.required[entry.of_try] = entry
         events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
         if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
-            self._ordered.add(entry.of_try)
+            self.ordered.add(entry.of_try)
             is_abandoned = entry.outcome is EntryOutcome.ABANDONED
             events.append(ReplayEvent(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
         return events
 
     def find(self, of_try: Try) -> Entry | None:
         """Return the recorded failure of one try of an operation. Fall back on the operation's result, or None."""
-        return self._failures.get(of_try) or self._results.get(of_try[0])
-
-    def find_open(self, of_try: Try) -> Entry | None:
-        return self._open.get(of_try)
-
-    @property
-    def failures(self) -> Iterable[Entry]:
-        """The recorded failures that the replay delivers again."""
-        return self._failures.values()
-
-    def is_ordered(self, entry: Entry) -> bool:
-        return entry.of_try in self._ordered
-
-    def unorder(self, entry: Entry) -> None:
-        self._ordered.discard(entry.of_try)
+        return self.failures.get(of_try) or self._results.get(of_try[0])
 
     def add_late(self, result: Entry) -> None:
         """Keep a step result that arrived after the job had stopped waiting. A retry of the step can reuse it."""
@@ -304,11 +291,11 @@ class ScopeHistory:
     def consume(self, entry: Entry) -> None:
         """Mark an entry as replayed."""
         self.required.pop(entry.of_try, None)
-        self._ordered.discard(entry.of_try)
+        self.ordered.discard(entry.of_try)
         if entry.outcome is EntryOutcome.RESULT:
             self._results.pop(entry.name, None)
         elif entry.outcome in FAILURES:
-            self._failures.pop(entry.of_try, None)
+            self.failures.pop(entry.of_try, None)
 
 
 def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
@@ -350,7 +337,7 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
         if entry.step.kind == OperationKind.SPAWN and entry.scope.partition(" ")[0] in finished
     }
     for of_scope in by_scope.values():
-        errors = (entry for entry in ScopeHistory(of_scope).failures if entry.outcome is EntryOutcome.ERROR)
+        errors = (entry for entry in ScopeHistory(of_scope).failures.values() if entry.outcome is EntryOutcome.ERROR)
         settled.update(entry.label for entry in errors if entry.step.kind == OperationKind.CHILD)
     return settled
 

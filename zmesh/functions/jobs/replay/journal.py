@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -40,21 +41,15 @@ STATUS_INTERVAL_S: Final = 0.2
 Write = Put | Delete
 
 
-def _nothing() -> None:
-    pass
-
-
+@dataclass(slots=True)
 class Group:
     """A group of writes that must be stored in the same transaction."""
 
-    __slots__ = ("is_dropped", "is_outcome", "writes")
-
-    def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
-        self.writes = writes
-        # This is true if the writes record a result or error that the job's code has not received yet. Such writes are
-        # dropped if the job is cancelled.
-        self.is_outcome = is_outcome
-        self.is_dropped = False
+    writes: Sequence[Write]
+    # This is true if the writes record a result or error that the job's code has not received yet. Such writes are
+    # dropped if the job is cancelled.
+    is_outcome: bool
+    is_dropped: bool = False
 
 
 class JobJournal:
@@ -93,7 +88,7 @@ class JobJournal:
 
     def close(self) -> None:
         """Drop the ``refresh_status`` callback when the attempt ends, which breaks a reference cycle."""
-        self._refresh_status = _nothing
+        self._refresh_status = lambda: None
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,11 @@ def needs_format_6(entry: Entry) -> bool:
     return bool(entry.changes) or entry.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
 
+def is_running_sleep(entry: Entry, wall_ms: int) -> bool:
+    """The formats 3 and 4 store a sleep as a result as soon as the sleep begins."""
+    return not entry.name and entry.step.kind == OperationKind.SLEEP and entry.step.ended_ms > wall_ms
+
+
 def has_legacy_key(identity: CallIdentity) -> bool:
     """Whether a worker of the formats 3 and 4 would find the result of this call."""
     return identity.legacy_name is not None and identity.legacy_name.text == identity.alias

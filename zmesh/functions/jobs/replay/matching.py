@@ -107,9 +107,7 @@ class CallHistory:
         # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless all
         # tasks are idle, choose a brand-new key, because another task may still need its old key.
         name = None if is_alone else namesakes.take(identity, task.number)
-        if name is None:
-            name = namesakes.take_next(identity) if is_alone or self._tasks.is_idle else namesakes.take_new()
-        return identity._replace(name=name)
+        return identity._replace(name=name or namesakes.take_new(identity if is_alone or self._tasks.is_idle else None))
 
     def is_shared(self, identity: CallIdentity) -> bool:
         """Whether another task of the same job or step makes an identical call."""
@@ -135,7 +133,7 @@ class CallHistory:
             # The legacy name would treat this call as a retry of another task's failed call.
             identity = identity._replace(legacy_name=None)
         entry = self._history.find(identity.of_try)
-        opened = self._history.find_open(identity.of_try)
+        opened = self._history.opened.get(identity.of_try)
         known = entry or opened
         if known is None:
             alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
@@ -327,21 +325,14 @@ class Namesakes:
             is_certain = all(each.origin.arguments != origin.arguments for each in self._recorded.values())
         return self.claim(name, identity) if is_certain else None
 
-    def take_new(self) -> Name:
+    def take_new(self, claimant: CallIdentity | None = None) -> Name:
+        """Return the next name that the history lacks. A ``claimant`` may also get one that has not been replayed."""
+        unclaimed = {} if claimant is None else self.unclaimed()
         while True:
             self._occurrence += 1
             name = name_of(self.digest, self._occurrence)
-            if name not in self._recorded:
-                return name
-
-    def take_next(self, identity: CallIdentity) -> Name:
-        """Return the unused name with the next ``occurrence``, even if another task had it in an earlier attempt."""
-        unclaimed = self.unclaimed()
-        while True:
-            self._occurrence += 1
-            name = name_of(self.digest, self._occurrence)
-            if name in unclaimed:
-                return self.claim(name, identity)
+            if claimant is not None and name in unclaimed:
+                return self.claim(name, claimant)
             if name not in self._recorded:
                 return name
 

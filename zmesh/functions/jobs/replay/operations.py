@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from math import inf
 from typing import Any, Final, TypeGuard
 
@@ -120,7 +120,7 @@ class Outage:
             self._first_error.lost_workers = self._lost_workers
             raise self._first_error from None
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._attempt.set_obstacle(self, "")
 
 
@@ -128,21 +128,20 @@ class StepOperation(Work):
     """Runs one step of a job, and retries the step according to its retry policy."""
 
     kind = OperationKind.STEP
+    step: Step
 
     def __init__(self, invocation: Invocation, step: Step, scope: Scope) -> None:
         self.title = step.name
         self.label = step.label
         checksums = step.checksums(scope.objects.is_in_use)
         self.call = Call(step.identity, step.legacy_identity, step.spelling, step.fingerprint, checksums, step.binding)
-        self.function = step.call.func
         self._invocation = invocation
-        self._step = step
         self.step = step
         self.arguments = step.mutable_arguments()
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
-        step = self._step
+        step = self.step
         if self.arguments:
             # This step may modify an argument that it shares with concurrent steps. Yield first, so that those steps
             # can hash the unmodified value. The hash identifies a step in the job's history.
@@ -166,24 +165,23 @@ class StepOperation(Work):
         return data, value
 
     async def restore(self, data: bytes) -> Any:
-        return self._step.read(data)
+        return self.step.read(data)
 
     async def _call_until_it_returns(self, scope: Scope) -> Any:
         attempt = scope.attempt
-        policy = self._step.retry_policy
+        policy = self.step.retry_policy
         failures = 0
         retry_at_ms = 0
         if self.opened is not None and self.opened.data:
             failures, retry_at_ms = msgspec.msgpack.decode(self.opened.data, type=tuple[int, int])
-        outage = Outage(attempt, f"the step {self.label}")
-        try:
+        with closing(Outage(attempt, f"the step {self.label}")) as outage:
             while True:
                 if retry_at_ms > attempt.runtime.wall_ms():
                     async with attempt.slot.waiting():
                         await sleep_until(attempt, retry_at_ms)
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
-                checkpoint = self._step.checkpoint()
+                checkpoint = self.step.checkpoint()
                 try:
                     return await self._call(scope)
                 except Exception as error:
@@ -204,8 +202,6 @@ class StepOperation(Work):
                     logger.warning("the step %s of job %r will be retried: %r", self.label, attempt.claim.job_id, error)
                     scope.note_open(self, _encode((failures, retry_at_ms)))
                     await attempt.journal.flush_shielded()
-        finally:
-            outage.end()
 
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
@@ -214,7 +210,7 @@ class StepOperation(Work):
         attempt.slot.release()
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"), attempt.credentials:
-                returned = await self._invocation.perform(self._step, self._step.call)
+                returned = await self._invocation.perform(self.step, self.step.call)
         except (Exception, asyncio.CancelledError) as error:
             if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):
                 raise Unstorable from error
@@ -415,8 +411,7 @@ class SpawnOperation(Work):
         self._limit_s = limit_s
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
-        outage = Outage(scope.attempt, f"the spawn of {self.label}", self._limit_s)
-        try:
+        with closing(Outage(scope.attempt, f"the spawn of {self.label}", self._limit_s)) as outage:
             while True:
                 try:
                     job_id, is_new = await self._spawn(self)
@@ -427,8 +422,6 @@ class SpawnOperation(Work):
                     with thread_waiting(scope):
                         async with scope.attempt.slot.waiting():
                             await outage.wait(error)
-        finally:
-            outage.end()
 
     async def restore(self, data: bytes) -> tuple[str, bool]:
         return data.decode(), False

@@ -92,8 +92,6 @@ class Recorder:
         # of the latest turn that the code has received.
         self.turn = 0
         self.has_entries = self.history.end != START
-        # This becomes true when the job's or step's code has ended.
-        self.is_closed = False
         self._attempt = attempt
         self._journal = attempt.journal
         self._parent = parent
@@ -193,7 +191,7 @@ class Recorder:
 
     def announce(self) -> bool:
         """Record this step's start, at most once, in the enclosing job or step. Returns whether an entry was added."""
-        if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
+        if self._parent is None or self._step is None or self._step.opened is not None or self.clock.is_closed:
             return False
         self._parent.note_open(self._step, b"")
         return True

@@ -16,6 +16,7 @@ from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, Action, Entry, EntryOutcome, OperationKind, describe
+from zmesh.functions.jobs.replay.legacy import is_running_sleep
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, WatchedObjects
 from zmesh.functions.jobs.replay.mutations.steps import StepChanges
 from zmesh.functions.jobs.replay.names import Call, name_of
@@ -35,8 +36,7 @@ class Unstorable(Exception):
 class Work(JobOperation):
     """An operation that can be executed, or restored from its recorded result."""
 
-    # The next three attributes are set only if the operation is a step.
-    function: Callable[..., Any] | None = None
+    # The next two attributes are set only if the operation is a step.
     step: Step | None = None
     arguments: dict[int | str, Any] | None = None
     # This is the result of an earlier try that finished too late, for example after a timeout. If it is set, the
@@ -71,11 +71,11 @@ class Scope:
         self._slot = attempt.slot
         self._parent = parent
         self._step = step
-        self._is_closed = False
         self._is_set_up = False
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
-        self._tasks = TaskTree(ScopeClock(self._lifecycle.loop), self.id or attempt.claim.record.uid)
+        self._clock = ScopeClock(self._lifecycle.loop)
+        self._tasks = TaskTree(self._clock, self.id or attempt.claim.record.uid)
         self._main = ScopeTask(self._tasks)
         self._slot.hold()
         if self._journal.entries_of(self.id):
@@ -88,8 +88,6 @@ class Scope:
         self._is_set_up = True
         parent = None if self._parent is None else self._parent._recorder
         self._recorder: Recorder = Recorder(self.attempt, parent, self._step, self._tasks)
-        self._recorder.is_closed = self._is_closed
-        self._history = self._recorder.history
         self._calls = self._recorder.calls
         self._driver = Driver(self.attempt, self._recorder, self._tasks)
 
@@ -112,13 +110,11 @@ class Scope:
 
     def close(self) -> None:
         """Close the scope when its job or step function exits. Running operations continue until the job ends."""
-        if self._is_closed:
+        if self._clock.is_closed:
             return
-        self._is_closed = True
-        self._tasks.clock.is_closed = True
+        self._clock.is_closed = True
         self._main.end()
         if self._is_set_up:
-            self._recorder.is_closed = True
             self._driver.close()
         if not (self._is_set_up and self._driver.open):
             self._slot.release()
@@ -160,7 +156,7 @@ class Scope:
 
     def _note_key(self, key: JobOperation) -> None:
         self._announce()
-        known = self._history.find_open(key.identity.of_try)
+        known = self._recorder.history.opened.get(key.identity.of_try)
         if known is not None:
             self._driver.note_begin(known)
             self._driver.consume(known)
@@ -209,7 +205,7 @@ class Scope:
         """Whether the history has an operation that the replay has not reached yet. Any thread may call this."""
         if not self._is_set_up:
             return False
-        history = self._history
+        history = self._recorder.history
         return bool(history.required) or any(event.action is Action.DELIVER for event in history.events.copy())
 
     def notice_cancel(self) -> None:
@@ -226,7 +222,7 @@ class Scope:
         self._set_up()
         task = self._current_task()
         task.operations += 1
-        self._tasks.clock.has_operations = True
+        self._clock.has_operations = True
         operation.identity = self._calls.identify(operation.call, task)
         if operation.step is not None:
             operation.step.remember_arguments(self.objects.is_in_use)
@@ -235,7 +231,6 @@ class Scope:
     async def _run(self, operation: Work) -> Any:
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
-        self._slot.hold()
         self._begin(operation)
         task = self._current_task()
         task.awaited_operations += 1
@@ -258,7 +253,6 @@ class Scope:
                 operation.changes.watch.close()
             task.awaited_operations -= 1
             self._end(operation)
-            self._slot.release()
         entry = operation.entry
         if entry is None or entry.outcome is EntryOutcome.RESULT:
             return value
@@ -282,21 +276,20 @@ class Scope:
         """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
         self._set_up()
         owner = object()
-        self._slot.hold()
         self._begin(owner)
         try:
             async with self._slot.waiting():
                 yield
         finally:
             self._end(owner)
-            self._slot.release()
         if self._journal.is_behind:
             await self._journal.flush_shielded()
 
     def _begin(self, owner: object) -> None:
         others = self._driver.open
-        if not (others or self._is_closed):
-            self._slot.release()
+        # The first open operation takes over the scope's hold on the slot, and the last one gives it back.
+        if others or self._clock.is_closed:
+            self._slot.hold()
         if others and isinstance(owner, JobOperation):
             owner.is_alone = False
         # If exactly one operation was already running, it is no longer alone.
@@ -308,8 +301,8 @@ class Scope:
     def _end(self, owner: object) -> None:
         del self._driver.open[owner]
         self._lifecycle.untrack(owner)
-        if not (self._driver.open or self._is_closed):
-            self._slot.hold()
+        if self._driver.open or self._clock.is_closed:
+            self._slot.release()
 
     async def _find(self, operation: Work) -> Entry | None:
         """Complete the operation's identity, and return the history entry that has its outcome, or None."""
@@ -319,7 +312,7 @@ class Scope:
             await self._driver.park(operation)
         operation.identity, entry, operation.opened, late, misdelivered = self._calls.find(operation.identity)
         if misdelivered is not None:
-            # Store the mark first, so that the next attempt stops at the call that got this entry.
+            # Store the mark first, so that the next attempt does not give the entry to the wrong call again.
             self._journal.add(self._journal.put(misdelivered))
             await self._journal.flush_shielded()
             reason = (
@@ -333,9 +326,7 @@ class Scope:
             operation.is_counted = True
             if late.origin.arguments == operation.identity.origin.arguments and not late.changes:
                 operation.late_result = late.data
-        # The formats 3 and 4 store a sleep as a result when the sleep begins.
-        is_old_sleep = entry is not None and not entry.name and entry.step.kind == OperationKind.SLEEP
-        if entry is not None and is_old_sleep and entry.step.ended_ms > self.attempt.runtime.wall_ms():
+        if entry is not None and is_running_sleep(entry, self.attempt.runtime.wall_ms()):
             operation.opened = entry
             return None
         return entry
@@ -348,7 +339,8 @@ class Scope:
             if entry is not None and entry.outcome is EntryOutcome.RESULT:
                 value = restore_set_orders(await operation.restore(entry.data), entry.set_orders)
             elif entry is not None and entry.outcome is not EntryOutcome.ABANDONED:
-                value = restore_error(entry.data, operation.function, partial(self._block_for, operation))
+                function = None if operation.step is None else operation.step.call.func
+                value = restore_error(entry.data, function, partial(self._block_for, operation))
         except TypeError as error:
             self.attempt.block_unless_unblocked(
                 f"the current code cannot read what was recorded for {describe(operation.kind, operation.label)}: "

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
 
-# This is the number of microseconds per second.
 MICROSECONDS: Final = 1_000_000
 # A job gets this many event loop iterations to react to one result or timer before the next is delivered. One iteration
 # is not enough, because a result takes two to pass through each nested ``gather``, ``wait`` or ``wait_for``.
