@@ -31,7 +31,8 @@ class Trial:
         self.chance = random.Random(FIRST_SEED)
 
     async def start(self):
-        self.store, self.worker = await nodes_of(self.mesh, "worker", grace_period_s=0.01)
+        # A child has no steps, so it counts every crash for as long as it waits.
+        self.store, self.worker = await nodes_of(self.mesh, "worker", grace_period_s=0.01, durable_attempts=100)
         program = await self.serve()
         self.jobs = {seed: await spawn(self.store, program, seed) for seed in SEEDS}
         await self.settle()
@@ -182,6 +183,10 @@ def test_any_other_change_repeats_nothing_and_a_blocked_job_continues_after_a_ro
         originals = {seed: world.program for seed, world in trial.worlds.items()}
         for world in trial.worlds.values():
             world.program = edited(world.program, trial.chance)
+        # Random edits may all lie ahead of their jobs, so one job also gets a new step before its recorded ones.
+        statuses = await trial.statuses()
+        world = next(each for seed, each in trial.worlds.items() if each.seen and not statuses[seed].has_ended)
+        world.program = dataclasses.replace(world.program, parts=(Node("step", "first"), *world.program.parts))
         await trial.restart()
         await asyncio.sleep(10.0)
         blocked = [seed for seed, status in (await trial.statuses()).items() if status.state is JobState.BLOCKED]

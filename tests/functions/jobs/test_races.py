@@ -443,6 +443,26 @@ async def test_as_completed_starts_coroutines_in_their_given_order(rig):
     assert await rig.replay(body) == [(number, number) for number in range(1, 20)]
 
 
+@on_rig
+async def test_a_slow_task_reaches_its_step_before_a_replay_delivers_the_outcome_of_another(rig):
+    seen = []
+
+    async def job(context: zmesh.Context) -> str:
+        async def slow():
+            for _ in range(10):
+                await asyncio.sleep(0)
+            seen.append(quick.done())
+            return await context.step(rig.stall_once, "slow")
+
+        quick = asyncio.ensure_future(context.step(rig.take, 0.1, "quick"))
+        return await asyncio.create_task(slow())
+
+    await rig.start(job)
+    await asyncio.sleep(1.0)
+    await rig.restart()
+    assert (await rig.do("result", 1.0), seen) == ("slow", [False, False])
+
+
 # -- changes of code, and other versions -------------------------------------------------------------------------------
 
 

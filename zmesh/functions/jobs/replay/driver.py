@@ -263,11 +263,11 @@ class Driver:
                 await asyncio.sleep(0)
 
     async def _settle_if_concurrent(self) -> None:
-        """Call ``_settle`` if an outcome could race with another operation or, in a replay, with a timer or thread.
+        """Call ``_settle`` if an outcome could race with another operation or, in a replay, with any other activity.
 
         The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
         """
-        if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
+        if len(self.open) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
             await self._settle()
 
     def _deliver(self, operation: JobOperation) -> None:
@@ -394,6 +394,8 @@ class Driver:
 
     async def _replay_turn(self, first: ReplayEvent) -> None:
         events = self._history.events
+        # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
+        await self._settle_if_concurrent()
         await self._fire_timers(first.position[1])
         await self._slot.acquire()
         self._recorder.turn = first.position[0]
