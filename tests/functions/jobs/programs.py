@@ -78,6 +78,12 @@ class Declined(Exception):
         self.node = Node("declined", label)
 
 
+def named(coroutine, name):
+    """A task of the same name that uses the same explicit id counts as the same step, whatever its arguments are."""
+    coroutine.__name__ = name
+    return coroutine
+
+
 async def wait(task, seconds):
     done, _ = await asyncio.wait([task], timeout=seconds)
     return bool(done)
@@ -295,7 +301,7 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
                 await unrecorded(self.world.chance.uniform(0, THREAD_S))
                 await asyncio.create_task(self.ask(f"{label} {name}"))
 
-            await asyncio.gather(agent("a"), agent("b"))
+            await asyncio.gather(named(agent("a"), label), named(agent("b"), label))
 
         async def pool(self, _node, label):
             items = list("abc")
@@ -305,7 +311,7 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
                 while items:
                     await self.ask(f"{label} {items.pop()}")
 
-            await asyncio.gather(work(), work())
+            await asyncio.gather(named(work(), label), named(work(), label))
 
         async def limited(self, _node, label):
             """``as_completed`` decides which of these coroutines gets the lock first."""

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.computes
 FIRST_SEED = int(os.environ.get("FIRST_PROGRAM_SEED", "0"))
 SEEDS = range(FIRST_SEED, FIRST_SEED + 12)
 QUIET_S = 0.4  # after which a job has done all that it can
+DIVERGED_S = 20.0  # within which a changed job has resumed or is blocked. Its replay may wait for 3 s several times
 
 
 class Trial:
@@ -188,12 +189,12 @@ def test_any_other_change_repeats_nothing_and_a_blocked_job_continues_after_a_ro
         world = next(each for seed, each in trial.worlds.items() if each.seen and not statuses[seed].has_ended)
         world.program = dataclasses.replace(world.program, parts=(Node("step", "first"), *world.program.parts))
         await trial.restart()
-        await asyncio.sleep(10.0)
+        await asyncio.sleep(DIVERGED_S)
         blocked = [seed for seed, status in (await trial.statuses()).items() if status.state is JobState.BLOCKED]
         for seed in blocked:
             trial.worlds[seed].program = originals[seed]
         await trial.restart()
-        await asyncio.sleep(10.0)
+        await asyncio.sleep(DIVERGED_S)
         await trial.finish()
         for seed in blocked:
             assert await trial.store.call(trial.jobs[seed].result, 1.0) == uninterrupted_results[seed][0]
