@@ -129,7 +129,10 @@ def test_a_worker_is_replaced_only_when_work_waits_and_then_finishes_its_own(tmp
         assert not events(node, "worker_unhealthy")
         mesh.remote("in_thread").spawn("briefly").result(timeout_s=PATIENCE_S)
         assert "time.sleep(1000)" in node.event("worker_unhealthy", pid=old)["stack"]
+        run_via_node("drain", "desk", "--timeout", "0.1", home=tmp_path)
+        soon(lambda: is_out_of_service(mesh, "desk/worker-2"), "the successor is not drained")
         assert run_via_node("drain", "desk", "--end", home=tmp_path).returncode == 0
+        soon(lambda: mesh.registry.agents("whoami", zmesh.NodeStatus.ACTIVE), "no worker returns to service")
         outlast_the_grace_period(mesh)
         new = events(node, "worker_started")[1]["pid"]
         assert {mesh.remote("whoami")()[1] for _ in range(10)} == {new}
@@ -148,8 +151,9 @@ def test_only_the_threads_that_kept_work_waiting_are_ended(tmp_path: Path) -> No
         start_innocent(tmp_path, mesh).cancel()
         block_a_function(tmp_path, mesh)
         mesh.remote("in_thread").spawn("briefly").result(timeout_s=PATIENCE_S)
+        soon(lambda: is_out_of_service(mesh, "desk/worker-1"), "the old worker stays in service")
         outlast_the_grace_period(mesh)
-        assert is_running(old)
+        assert is_out_of_service(mesh, "desk/worker-1"), "the old worker has left before the healthy thread has ended"
         (tmp_path / "go").touch()
         node.event("worker_stopped", pid=old)
 
