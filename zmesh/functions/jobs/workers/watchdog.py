@@ -78,7 +78,6 @@ class WorkerActivity(NamedTuple):
     """What a worker is doing at one moment."""
 
     progressed_at: float  # when it last began a claim, or one of its jobs showed progress
-    is_busy: bool  # a job runs or waits for a slot, so the worker could stall without any change in the store
     has_waiting_jobs: bool  # for a concurrency slot, or for the end of their own earlier attempt
     is_healthy: bool
     running_jobs: list[str]  # the ids of those that hold a concurrency slot
@@ -133,12 +132,12 @@ class QueueWatchdog:
         self._detector.learn(self._clock() - progressed_at, self._runtime.wall_ms())
 
     async def run(self, read_activity: Callable[[], WorkerActivity]) -> NoReturn:
-        """An idle worker has no timer. Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        """Only a worker with jobs can stall, so others have no timer. Raises ``Refused`` and ``PeerLost``."""
         while True:
             await self._wakeup.wait()
             await asyncio.sleep(CHECK_INTERVAL_S)
             activity = read_activity()
-            if not (activity.is_busy or activity.has_waiting_jobs):
+            if not (activity.running_jobs or activity.has_waiting_jobs):
                 self._wakeup.clear()
             if self._is_outdated:
                 self._report()
@@ -188,17 +187,13 @@ class QueueWatchdog:
         stall_reasons = (stall_reason_of(entry.value) for entry in self._workers.values())
         self._set(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
         stuck = [job_id for job_id, job in self._declined.items() if set(job.declined_by).issuperset(self._workers)]
-        blocked = [job_id for job_id in stuck if self._declined[job_id].is_blocked]
-        undecodable = [job_id for job_id in stuck if not self._declined[job_id].is_blocked]
-        self._set(IncidentKind.JOBS_BLOCKED, self._describe(blocked))
-        self._set(IncidentKind.JOBS_UNDECODABLE, self._describe(undecodable))
+        for kind, is_blocked in ((IncidentKind.JOBS_BLOCKED, True), (IncidentKind.JOBS_UNDECODABLE, False)):
+            ids = [job_id for job_id in stuck if self._declined[job_id].is_blocked == is_blocked]
+            self._set(kind, describe_declined(ids[0], self._declined[ids[0]], len(ids)) if ids else "")
 
     def close(self) -> None:
         for kind in sorted(self._open):
             self._set(kind, "")
-
-    def _describe(self, job_ids: list[str]) -> str:
-        return describe_declined(job_ids[0], self._declined[job_ids[0]], len(job_ids)) if job_ids else ""
 
     def _set(self, kind: IncidentKind, reason: str) -> None:
         if reason:

@@ -504,7 +504,6 @@ class Worker:
         has_waiting_jobs = self._client.latest.has_ready_jobs or len(running) < len(active)
         return WorkerActivity(
             progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
-            is_busy=bool(active),
             has_waiting_jobs=has_waiting_jobs and not self._is_leaving,
             is_healthy=self._is_healthy(),
             running_jobs=running,
