@@ -129,6 +129,7 @@ def test_a_worker_is_replaced_only_when_work_waits_and_then_finishes_its_own(tmp
         assert not events(node, "worker_unhealthy")
         mesh.remote("in_thread").spawn("briefly").result(timeout_s=PATIENCE_S)
         assert "time.sleep(1000)" in node.event("worker_unhealthy", pid=old)["stack"]
+        soon(lambda: is_out_of_service(mesh, "desk/worker-1"), "the old worker stays in service")
         run_via_node("drain", "desk", "--timeout", "0.1", home=tmp_path)
         soon(lambda: is_out_of_service(mesh, "desk/worker-2"), "the successor is not drained")
         assert run_via_node("drain", "desk", "--end", home=tmp_path).returncode == 0
