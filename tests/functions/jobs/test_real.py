@@ -20,6 +20,7 @@ from tests.functions.test_examples import worker
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import config
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, example, soon
+from zmesh.node.clients.server import accepting_clients
 
 # The agent loop, whose process is killed once within each step, and once after it.
 DOOMED = """
@@ -139,7 +140,8 @@ def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job
         await context.network.remote(note)("job")
 
     async def main():
-        async with zmesh.AgentNetwork(config(tmp_path, "a", store_limit_bytes=2**20, **settings)) as network:
+        network = zmesh.AgentNetwork(config(tmp_path, "a", store_limit_bytes=2**20, **settings))
+        async with network, accepting_clients(network):
             await network.serve(note)
             await network.serve(overflow)
             job = await network.remote(overflow).spawn()

@@ -178,7 +178,7 @@ ESCAPING = {how: CALLS[how] for how in ("step", "call", "stream", "map", "name")
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("away_s", [23.0, 5.0])  # After 5 s, the rest of the timeout is too short for the call.
+@pytest.mark.parametrize("away_s", [23.0, 3.2])  # After 3.2 s, the rest of the timeout is too short for the call.
 @pytest.mark.parametrize("how", ESCAPING)
 @on_rig
 async def test_a_job_that_lets_the_error_of_an_outage_escape_waits_and_repeats_no_step(rig, how, away_s):

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.functions.jobs.test_jobs import serving
@@ -50,7 +51,7 @@ async def test_a_job_that_waits_for_its_turn_after_two_crashes_says_so(mesh, que
 @pytest.mark.parametrize("options", [{}, {"concurrency_key": ()}])
 @simulated
 async def test_a_job_that_waits_for_its_earlier_attempt_says_so(mesh, options):
-    @zmesh.function(durable=True, **options)
+    @zmesh.function(durable=True, rate_limit="1/10s" if options else None, **options)
     async def upload() -> None:
         for _ in range(4):
             with suppress(asyncio.CancelledError):
@@ -62,6 +63,9 @@ async def test_a_job_that_waits_for_its_earlier_attempt_says_so(mesh, options):
     await job.retry()
     await asyncio.sleep(1.5)
     assert "waiting for its earlier attempt" in (await job.status()).obstacle
+    await asyncio.sleep(3.0)
+    status = await job.status()
+    assert (status.state, status.obstacle) == (JobState.QUEUED if options else JobState.RUNNING, "")
     await job.result()
 
 
@@ -178,13 +182,18 @@ async def test_a_validator_that_exits_fails_only_its_job_or_call(mesh, is_async)
             await outcome
 
 
+@pytest.mark.parametrize("options", [{}, {"concurrency_key": "order.customer"}])
 @simulated
-async def test_a_hang_in_a_validator_is_attributed_to_its_job(mesh):
+async def test_the_job_of_a_dead_worker_is_validated_in_an_attempt_that_can_be_blamed_for_a_hang(mesh, options):
+    @zmesh.function(durable=True, name="f", **options)
     async def ship(order: Order) -> None: ...
 
     labels = []
     node = await mesh.node("worker")
-    job = await node.remote(zmesh.function(durable=True)(ship)).spawn(Order("deadly"))
+    job = await node.remote(ship).spawn(Order("deadly"))
+    stored = Stored(node)
+    record = await stored.record(KEYS.status + job.id)
+    await stored.write(*KEYS.open_writes(job.id, replace(record, state=JobState.RUNNING, worker="gone 1 1", starts=1)))
     on_deadly_order.append(lambda: labels.extend(read_label(frame.name) for frame in traceback.extract_stack()))
     await node.serve(ship)
     await job.result()
