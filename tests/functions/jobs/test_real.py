@@ -129,15 +129,15 @@ def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job
     settings = {}
 
     def note(key: str) -> None:
-        with zmesh.connect() as own, zmesh.connect(config(tmp_path, None, **settings)) as attached:
-            own.state.strong(f"{key} own").put(b"")
-            attached.state.strong(f"{key} attached").put(b"")
+        with zmesh.connect(config(tmp_path, None, **settings)) as mesh:
+            mesh.state.strong(key).put(b"")
 
     @zmesh.function(durable=True)
     async def overflow(context: zmesh.Context) -> None:
         await context.step(bytes, 1200 * 1024)
         await context.input("Continue?", bool)
-        await context.network.remote(note)("job")
+        await context.network.remote(note)("through the serving node")
+        await asyncio.to_thread(note, "through the socket for clients")
 
     async def main():
         network = zmesh.AgentNetwork(config(tmp_path, "a", store_limit_bytes=2**20, **settings))
