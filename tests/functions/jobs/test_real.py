@@ -129,6 +129,10 @@ def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job
     settings = {}
 
     def note(key: str) -> None:
+        with zmesh.connect() as mesh:
+            mesh.state.strong(key).put(b"")
+
+    def note_attached(key: str) -> None:
         with zmesh.connect(config(tmp_path, None, **settings)) as mesh:
             mesh.state.strong(key).put(b"")
 
@@ -137,7 +141,7 @@ def test_a_full_store_admits_the_blocking_clients_of_a_plain_function_that_a_job
         await context.step(bytes, 1200 * 1024)
         await context.input("Continue?", bool)
         await context.network.remote(note)("through the serving node")
-        await asyncio.to_thread(note, "through the socket for clients")
+        await asyncio.to_thread(note_attached, "through the socket for clients")
 
     async def main():
         network = zmesh.AgentNetwork(config(tmp_path, "a", store_limit_bytes=2**20, **settings))
