@@ -15,9 +15,9 @@ from tests.selection import name_of
 
 SLOW_TESTS = Path(__file__).with_name("slow.txt")
 HEADER = "# Written by `make test-all RECORD=1`: see durations.py.\n"
-SLOW_ABOVE_CPU_S = 1.0
-# A listed test leaves the list only well below the limit, so that a noisy machine changes few lines.
-QUICK_BELOW_CPU_S = 0.5
+LIMIT_CPU_S = 0.5
+# Nearly every test with a server, a browser or network namespaces exceeds the ordinary limit.
+SYSTEM_LIMIT_CPU_S = 5.0
 # A change in any area can break released programs and their data, so these tests are never listed.
 NEVER_LISTED = ("released/",)
 CPU_AT_SETUP = pytest.StashKey[float]()
@@ -27,11 +27,12 @@ def read_slow_names(path: Path = SLOW_TESTS) -> set[str]:
     return set(path.read_text(encoding="utf-8").removeprefix(HEADER).splitlines())
 
 
-def record(cpu_s_by_name: dict[str, float], path: Path = SLOW_TESTS) -> None:
-    """Update the list from these measurements. Tests that were not measured keep their entries."""
+def record(costs: dict[str, float], path: Path = SLOW_TESTS) -> None:
+    """Update the list. A cost is a test's CPU time divided by its limit. Tests without one keep their entries."""
     names = read_slow_names(path)
-    names |= {name for name, cpu_s in cpu_s_by_name.items() if cpu_s > SLOW_ABOVE_CPU_S}
-    names -= {name for name, cpu_s in cpu_s_by_name.items() if cpu_s < QUICK_BELOW_CPU_S}
+    names |= {name for name, cost in costs.items() if cost > 1}
+    # A test leaves the list only well below its limit, so that a noisy machine changes few lines.
+    names -= {name for name, cost in costs.items() if cost < 0.5}
     lines = [f"{name}\n" for name in sorted(names) if not name.startswith(NEVER_LISTED)]
     path.write_text(HEADER + "".join(lines), encoding="utf-8")
 
@@ -53,4 +54,6 @@ def pytest_runtest_teardown(item):
     try:
         return (yield)
     finally:
-        item.user_properties += [("name", name_of(item)), ("cpu_s", cpu_time_s() - item.stash[CPU_AT_SETUP])]
+        limit_s = SYSTEM_LIMIT_CPU_S if item.get_closest_marker("system") else LIMIT_CPU_S
+        cost = (cpu_time_s() - item.stash[CPU_AT_SETUP]) / limit_s
+        item.user_properties += [("name", name_of(item)), ("cost", cost)]

@@ -28,7 +28,7 @@ NO_TESTS = 5  # pytest's exit code
 class Case(NamedTuple):
     name: str
     outcome: str
-    cpu_s: float | None = None
+    cost: float | None = None  # see durations.py
 
 
 def run_pytest(title, markers, workers, files, arguments, **variables):
@@ -57,7 +57,7 @@ def read_case(element):
         return Case(name, "failed")
     if "skipped" in kinds:
         return Case(name, "skipped")
-    return Case(name, "passed", float(properties["cpu_s"]))
+    return Case(name, "passed", float(properties["cost"]))
 
 
 def files_of(tier, paths):
@@ -112,7 +112,7 @@ def main():
         for name in selection.not_run(selection.quick_names(), {case.name for case in cases}):
             cases.append(Case(f"{name} is selected, but does not exist, or has the marker `system`", "failed"))
     if options.record:
-        durations.record({case.name: case.cpu_s for case in cases if case.cpu_s is not None})
+        durations.record({case.name: case.cost for case in cases if case.cost is not None})
 
     print(f"\n== {time.monotonic() - began:.0f} s, and {durations.cpu_time_s():.0f} s of CPU time")
     for case in cases:

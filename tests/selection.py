@@ -1,8 +1,8 @@
 """Assigns each test to one of three tiers, which together are ``make test-all``.
 
 - ``quick`` is ``make test``: the tests of ``quick.toml``.
-- ``standard`` is the rest of CI: all tests that are not slow, those of ``standard.toml``, and the first of each promise
-  in ``promises.toml``.
+- ``standard`` is the rest of CI: all tests that are not slow, those of ``standard.toml`` and ``threats.toml``, and the
+  first of each promise in ``promises.toml``.
 - ``extended`` has the other slow tests, the ablations, and most repetitions on further transports.
 
 A name is ``FILE::TEST`` or ``FILE::TEST[CASE]``, below ``tests/``. Without a case, it selects the test's first one
@@ -46,7 +46,8 @@ def quick_names() -> set[str]:
 def standard_names() -> set[str]:
     """The tests that CI runs even if they are slow."""
     promised = {tests[0] for section in read_table("promises.toml").values() for tests in section.values()}
-    return promised | {name for tests in read_table("standard.toml").values() for name in tests}
+    of_threats = {name for section in read_table("threats.toml").values() for name in section.values()}
+    return promised | of_threats | {name for tests in read_table("standard.toml").values() for name in tests}
 
 
 def only_computes(path: Path) -> bool:

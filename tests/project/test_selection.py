@@ -55,7 +55,7 @@ def test_every_repeated_path_exists():
 def test_recording_lists_costly_tests_and_keeps_entries_that_were_not_clearly_quick(tmp_path):
     path = tmp_path / "slow.txt"
     path.write_text("faster\nnearly\nunmeasured\n", encoding="utf-8")
-    durations.record({"faster": 0.4, "nearly": 0.9, "costly": 1.1, "cheap": 0.9, "released/x": 9.0}, path)
+    durations.record({"faster": 0.4, "nearly": 0.6, "costly": 1.1, "cheap": 0.9, "released/x": 9.0}, path)
     assert durations.read_slow_names(path) == {"costly", "nearly", "unmeasured"}
 
 
