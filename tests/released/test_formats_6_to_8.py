@@ -145,8 +145,9 @@ def check_events_and_messages(mesh, home):
 def read_through_frontend(address, keys, key, wait_s=PATIENCE_S):
     with zmq.Context() as context, context.socket(zmq.REQ) as socket:
         socket.linger = 0
-        for name in ("server", "public", "secret"):
-            setattr(socket, f"curve_{name}key", keys[f"{name}_key"].encode())
+        socket.curve_serverkey = keys["server_key"].encode()
+        socket.curve_publickey = keys["public_key"].encode()
+        socket.curve_secretkey = keys["secret_key"].encode()
         socket.connect(f"tcp://{address}")
         socket.send_multipart([b"MDPC01", b"zmesh.get", json.dumps({"key": key}).encode()])
         if not socket.poll(wait_s * 1000):

@@ -61,14 +61,14 @@ class TypedPeer:
         await network.serve(Album)
         await network.serve(edit, name=f"{self.name}_edit")
         # The first worker of a function becomes its dispatcher, so each version is the dispatcher of one function.
-        await network.serve(where, name=f"{self.name}_first")
-        await (await network.remote(f"{self.name}_first").spawn()).result(TIMEOUT_S)
+        await network.serve(where, name=f"dispatched_by_{self.name}")
+        await (await network.remote(f"dispatched_by_{self.name}").spawn()).result(TIMEOUT_S)
         await network.topic(f"{self.name}.retained", Note).publish(Note(self.name), key="last", retain=True)
         await network.state.strong(f"{self.name}/note", Note, timeout_s=TIMEOUT_S).put(Note(self.name))
         await network.state.map("notes", Note).set(self.name, Note(self.name))
         async with network.topic(f"{self.name}.news", Note).subscribe(queue="readers", durable=True) as news:
             await self._meet("offered")
-            await network.serve(where, name=f"{self.other}_first")
+            await network.serve(where, name=f"dispatched_by_{self.other}")
             seen = await self._use_topics(news) | await self._use_state() | await self._use_jobs()
             seen |= await self._use_actors()
             await self._meet("finished")
@@ -101,7 +101,7 @@ class TypedPeer:
     async def _use_jobs(self) -> dict[str, object]:
         job = await self.network.remote(f"{self.other}_edit").spawn(data=LARGE)
         output = [[item.step, item.value] async for item in job.stream()]
-        shared = self.network.remote(f"{self.other}_first")
+        shared = self.network.remote(f"dispatched_by_{self.other}")
         workers = set()
         while len(workers) < 2:
             jobs = await asyncio.gather(*(shared.spawn() for _ in range(4)))

@@ -11,7 +11,6 @@ from tests.functions.jobs.test_jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import JobState
-from zmesh.functions.actors.host import _for_caller
 from zmesh.gateway.metrics import counted_jobs, exposition
 from zmesh.gateway.services.functions import Problem, problem_of
 from zmesh.node.clients.messages import Failure
@@ -216,8 +215,18 @@ def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partitio
     assert isinstance(error, zmesh.MinorityPartition)
     assert zmesh.http_status(error) == 503
     assert problem_of(error) == Problem("MinorityPartition", "no room", error_type="StoreFull")
-    assert _for_caller(zmesh.StoreFull, "no room").error_type == "zmesh.MinorityPartition"
     assert type(Failure.of(error).to_error()) is zmesh.StoreFull
+
+
+@simulated
+async def test_released_caller_of_an_actor_takes_a_full_store_for_a_minority_partition(mesh, monkeypatch):
+    node = await serving(mesh, hoard, Note, store_limit_bytes=MIB)
+    await fill(node)
+    # A released caller ignores the details of a relayed error.
+    monkeypatch.setattr("zmesh.messaging.pending_requests.failure_details", lambda _payload: b"")
+    with pytest.raises(zmesh.MinorityPartition, match=REFUSAL) as raised:
+        await node.remote(Note.resize, key="ada")(1)
+    assert raised.type is zmesh.MinorityPartition
 
 
 @simulated

@@ -9,9 +9,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 import zmesh
 from tests.gateway.http.test_rest import check
 from tests.gateway.support.office import FUNCTIONS, double, report
-from tests.gateway.support.simulated import at_desk
+from tests.gateway.support.simulated import Desk, at_desk
 from tests.gateway.test_authorization import MOMENT_S, Attempt, policy, with_store
 from tests.gateway.test_metrics import samples
+from tests.support.meshes import simulated
 from zmesh.gateway.metrics import MeshCollector
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node import run_line
@@ -329,18 +330,20 @@ async def test_the_results_of_steps_are_withheld_from_restricted_tokens(desk, ma
 
 
 @pytest.mark.parametrize("path", ["jobs/report/one/output", "jobs/report/one/events", "watch?strong=true&prefix=key"])
-@at_desk
-async def test_event_source_is_not_told_to_give_up_during_an_outage(desk, path):
-    async def fail(*_):
-        raise zmesh.MinorityPartition("start the voters")
-
-    await open_office(desk)
+@simulated
+async def test_event_source_is_not_told_to_give_up_during_an_outage(mesh, tmp_path, path):
+    mesh.home = tmp_path
+    (tmp_path / "simulated").mkdir(mode=0o700)  # for the tokens
+    store = await mesh.node("store", voter=True)
+    await open_office(Desk(store))
+    desk = Desk(await mesh.node("desk", client=True))
     token = desk.token()
     event_source = {"Accept": "text/event-stream"}
     assert (await desk.call("GET", "/v1/jobs/report/one/output", token, **event_source))[0] == 404
-    desk.network.state._backend.strong.read = fail
-    error = b'{"error":"MinorityPartition","text":"start the voters"}'
+    mesh.simulation.cut("store")
+    await asyncio.sleep(30.0)
+    status, error = await desk.call("GET", f"/v1/{path}", token)
+    assert (status, json.loads(error)["error"]) == (503, "MinorityPartition")
     for headers in event_source, {"Last-Event-ID": "1"}:
         assert await desk.call("GET", f"/v1/{path}", token, **headers) == (200, b"event: error\ndata: %b\n\n" % error)
-    assert await desk.call("GET", f"/v1/{path}", token) == (503, error)
     assert (await desk.call("POST", "/v1/jobs/report/one/cancel", token, **event_source))[0] == 503

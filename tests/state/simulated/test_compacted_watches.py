@@ -6,13 +6,14 @@ from contextlib import aclosing
 import pytest
 
 from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of
 from zmesh import MinorityPartition
 from zmesh.state.strong.store import ChangesGone
 
 
 async def compact(node, *, by_age=True):
     """Make the store act like an etcd that has restarted: its old revisions are gone, and the first read fails."""
-    store = node.state._backend.strong
+    store = node_of(node).state_host.strong.client
     revision = await node.state.strong("other").put(b"")
     watch = store.watch_pausable
 
@@ -74,7 +75,7 @@ async def test_watch_of_a_key_continues_if_it_has_missed_nothing(mesh, before, m
 async def test_watch_continues_from_the_last_change_that_it_has_received(mesh):
     node = await mesh.node("desk")
     key = node.state.strong("limit", int)
-    store = node.state._backend.strong
+    store = node_of(node).state_host.strong.client
     watch = store.watch_pausable
 
     async def break_after_one_change(watched, since):

@@ -11,6 +11,7 @@ import zmesh
 from tests.support.meshes import simulated
 from zmesh import ConsistencyLevel, MinorityPartition
 from zmesh.state.strong.client.store import IN_FLIGHT
+from zmesh.testing import Delay, Rule
 
 LARGE = 700_000
 
@@ -39,16 +40,20 @@ async def ending_after(seconds):
     assert asyncio.get_running_loop().time() - began > seconds - 0.5
 
 
-def after_each(store, method, action):
-    """Let something happen between two requests of one call."""
-    original = getattr(store, method)
+def after_each_read(key, action):
+    """Let something happen between the read and the write of ``compare_and_set``."""
+    read = key.item
 
-    async def request(*arguments):
-        result = await original(*arguments)
+    async def item():
+        result = await read()
         await action()
         return result
 
-    setattr(store, method, request)
+    key.item = item
+
+
+def round_trips_of(mesh, seconds):
+    return mesh.simulation.rules(Rule(delay=Delay.fixed(seconds / 2)))
 
 
 @pytest.mark.parametrize("kind", [Chat, None])
@@ -73,7 +78,7 @@ async def test_compare_and_set_of_a_large_value_notices_a_write_after_its_read(m
     await node.remote(Chat.say, key="ada")("x" * LARGE)
     key = node.state.strong("Chat/ada", Chat)
     current = await key.get()
-    after_each(node.state._backend.strong, "value", lambda: key.put(Chat("newer")))
+    after_each_read(key, lambda: key.put(Chat("newer")))
     assert not await key.compare_and_set(current, Chat("trimmed"))
 
 
@@ -87,10 +92,11 @@ async def test_compare_and_set_gives_up_while_others_keep_rewriting_an_equal_val
         await node.state.strong("limit").put(b"7" + b" " * next(spaces))
 
     await respell()
-    after_each(node.state._backend.strong, "value", respell)
+    key = node.state.strong("limit", int, timeout_s=1)
+    after_each_read(key, respell)
     async with ending_after(1):
         with pytest.raises(MinorityPartition, match="within 1 s, because others keep rewriting") as raised:
-            await node.state.strong("limit", int, timeout_s=1).compare_and_set(7, 8)
+            await key.compare_and_set(7, 8)
     assert raised.value.has_user_timeout
 
 
@@ -140,15 +146,13 @@ async def test_member_continues_with_its_own_copy_at_its_timeout(mesh):
 @pytest.mark.parametrize("operation", ["put", "delete"])
 @simulated
 async def test_both_round_trips_of_a_quorum_write_share_its_timeout(mesh, operation):
-    a, _ = await mesh.pair()
+    a, *_ = [await mesh.node(name) for name in "abc"]
     await a.state.put("key", b"", consistency=ConsistencyLevel.QUORUM)
-    level = a.state._backend._level(ConsistencyLevel.QUORUM, zmesh.security.Act.WRITE, "key")
-    after_each(level, "_read_from_majority", lambda: asyncio.sleep(0.9))
-    after_each(level, "write_to_majority", lambda: asyncio.sleep(0.9))
     arguments = ["key", b"1"] if operation == "put" else ["key"]
-    async with ending_after(1):
-        with pytest.raises(MinorityPartition, match="within 1 s"):
-            await getattr(a.state, operation)(*arguments, consistency=ConsistencyLevel.QUORUM, timeout_s=1)
+    with round_trips_of(mesh, 0.4):
+        await a.state.get("key", consistency=ConsistencyLevel.QUORUM, timeout_s=0.6)
+        with pytest.raises(MinorityPartition, match=r"within 0\.6 s"):
+            await getattr(a.state, operation)(*arguments, consistency=ConsistencyLevel.QUORUM, timeout_s=0.6)
 
 
 @pytest.mark.parametrize(("method", "size"), [("result_json", 1), ("result", LARGE)])
@@ -159,11 +163,8 @@ async def test_wait_for_a_result_ends_if_the_store_is_lost_after_the_end_of_the_
     caller = await mesh.node("caller", client=True)
     job = await caller.remote(report).spawn(size)
     await job.result()
-
-    async def cut():
-        mesh.simulation.cut("store")
-
-    after_each(await job._backend._store_of("report"), "snapshot", cut)
+    # The first round trip shows that the job has ended, and the second one would fetch its result.
+    asyncio.get_running_loop().call_later(0.5, mesh.simulation.cut, "store")
     async with ending_after(20):
-        with pytest.raises(zmesh.RequestTimeout, match="has finished, but its result could not be read within 20 s"):
+        with round_trips_of(mesh, 0.4), pytest.raises(zmesh.RequestTimeout, match="could not be read within 20 s"):
             await getattr(job, method)(20)
