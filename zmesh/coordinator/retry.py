@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Final, TypeVar
 
 from zmesh.base.backoff import Backoff
@@ -31,38 +30,12 @@ async def retry_until_available(
 
     ``except_on`` has subclasses that a retry cannot fix, such as ``LeaseGone`` for a write under a lease.
     """
-    try:
-        return await request(*args)
-    except retry_on as error:
-        first_error = error
-    return await StoreRetry(backoff, retry_on, except_on).repeat(partial(request, *args), first_error)
-
-
-class StoreRetry:
-    """The retry loop of one request that has failed. A subclass overrides ``try_again`` to wait in another manner."""
-
-    def __init__(
-        self,
-        backoff: Backoff,
-        retry_on: type[NetworkError] = MinorityPartition,
-        except_on: tuple[type[NetworkError], ...] = (),
-    ) -> None:
-        self._backoff = backoff
-        self._retry_on = retry_on
-        self._except_on = except_on
-        self._pause_s = 0.0
-
-    async def repeat(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
-        """Repeat a request that has raised ``error``, until it succeeds or raises an error of another class."""
-        while not isinstance(error, self._except_on):
-            try:
-                return await self.try_again(request, error)
-            except self._retry_on as next_error:
-                error = next_error
-        raise error
-
-    async def try_again(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
-        """Wait, and make the request once. ``error`` is that of the previous attempt."""
-        self._pause_s = self._backoff.longer(self._pause_s)
-        await asyncio.sleep(self._pause_s)
-        return await request()
+    pause_s = 0.0
+    while True:
+        try:
+            return await request(*args)
+        except retry_on as error:
+            if isinstance(error, except_on):
+                raise
+        pause_s = backoff.longer(pause_s)
+        await asyncio.sleep(pause_s)

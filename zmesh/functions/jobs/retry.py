@@ -1,19 +1,20 @@
 """Writes and watches that survive an outage of the Raft store or a full disk.
 
-They are built on ``zmesh.coordinator.retry``. A job must not fail only because its step cannot be stored right now.
+They extend ``zmesh.coordinator.retry``. A job must not fail only because its step cannot be stored right now.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import Final, NoReturn, TypeVar
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
+from zmesh.coordinator.retry import QUICK_BACKOFF, retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.chunks import reference_in
@@ -41,8 +42,10 @@ class StalledWrites:
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents
-        self._job_ids: dict[str, list[str]] = {}  # by function: the job of each stalled write
-        self._throttle = _FullDiskThrottle()
+        self._counts = Counter[str]()  # the stalled writes, by function
+        self._full_disk_lock = asyncio.Lock()
+        self._full_disk_pause_s = 0.0
+        self._next_attempt_at = 0.0  # of a write that did not fit
 
     async def retry_write(
         self,
@@ -53,77 +56,48 @@ class StalledWrites:
         on_full_disk: OnFullDisk | None = None,
     ) -> T:
         """Repeat a write that has raised ``error``. ``on_full_disk`` is awaited whenever the write did not fit."""
-        job_ids = self._job_ids.setdefault(function, [])
-        job_ids.append(job_id)
-        retry = _WriteRetry(function, job_id, self._incidents, self._throttle, on_full_disk)
+        clock = asyncio.get_running_loop().time
+        began_at = clock()
+        pause_s = 0.0
+        self._counts[function] += 1
         try:
-            return await retry.repeat(write, error)
+            while not isinstance(error, LeaseGone):
+                if error.lacks_room or clock() - began_at >= STALLED_S:
+                    self._report(function, job_id, error)
+                try:
+                    if error.lacks_room:
+                        return await self._retry_on_full_disk(error, write, on_full_disk)
+                    pause_s = QUICK_BACKOFF.longer(pause_s)
+                    await asyncio.sleep(pause_s)
+                    return await write()
+                except MinorityPartition as next_error:
+                    error = next_error
+            raise error
         finally:
-            job_ids.remove(job_id)
-            if not job_ids:
-                del self._job_ids[function]
+            self._counts[function] -= 1
+            if not self._counts[function]:
                 self._incidents.end(IncidentKind.JOBS_STALLED, source=function)
-            if not self._job_ids:
-                self._throttle = _FullDiskThrottle()
+            if not self._counts.total():
+                self._full_disk_pause_s = 0.0
+                self._next_attempt_at = 0.0
 
-
-class _FullDiskThrottle:
-    """Spaces out the attempts of all writes of this node that did not fit on the store's disks."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._pause_s = 0.0
-        self._next_attempt_at = 0.0
-
-    def back_off(self) -> None:
-        """Begin a longer pause, unless one is still running."""
-        now = asyncio.get_running_loop().time()
-        if self._next_attempt_at <= now:
-            self._pause_s = FULL_DISK_BACKOFF.longer(self._pause_s)
-            self._next_attempt_at = now + self._pause_s
-
-    async def attempt(self, write: Callable[[], Awaitable[T]]) -> T:
-        async with self._lock:
-            await asyncio.sleep(self._next_attempt_at - asyncio.get_running_loop().time())
+    async def _retry_on_full_disk(
+        self, error: MinorityPartition, write: Callable[[], Awaitable[T]], on_full_disk: OnFullDisk | None
+    ) -> T:
+        clock = asyncio.get_running_loop().time
+        # Begin a longer pause, unless one is still running.
+        if self._next_attempt_at <= clock():
+            self._full_disk_pause_s = FULL_DISK_BACKOFF.longer(self._full_disk_pause_s)
+            self._next_attempt_at = clock() + self._full_disk_pause_s
+        if on_full_disk is not None:
+            await on_full_disk(error)
+        async with self._full_disk_lock:
+            await asyncio.sleep(self._next_attempt_at - clock())
             return await write()
 
-
-class _WriteRetry(StoreRetry):
-    """The retry loop of one stalled write."""
-
-    def __init__(
-        self,
-        function: str,
-        job_id: str,
-        incidents: IncidentLog,
-        throttle: _FullDiskThrottle,
-        on_full_disk: OnFullDisk | None,
-    ) -> None:
-        super().__init__(QUICK_BACKOFF, except_on=(LeaseGone,))
-        self._function = function
-        self._job_id = job_id
-        self._incidents = incidents
-        self._throttle = throttle
-        self._on_full_disk = on_full_disk
-        self._began_at = asyncio.get_running_loop().time()
-
-    async def try_again(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
-        if isinstance(error, MinorityPartition) and error.lacks_room:
-            self._report(error)
-            self._throttle.back_off()
-            if self._on_full_disk is not None:
-                await self._on_full_disk(error)
-            return await self._throttle.attempt(request)
-        if asyncio.get_running_loop().time() - self._began_at >= STALLED_S:
-            self._report(error)
-        return await super().try_again(request, error)
-
-    def _report(self, error: NetworkError) -> None:
-        reason = (
-            f"jobs of {self._function}, such as {self._job_id!r}, are blocked because their state cannot be stored: "
-            f"{error}"
-        )
-        self._incidents.begin(IncidentKind.JOBS_STALLED, source=self._function, reason=reason)
+    def _report(self, function: str, job_id: str, error: MinorityPartition) -> None:
+        reason = f"jobs of {function}, such as {job_id!r}, are blocked because their state cannot be stored: {error}"
+        self._incidents.begin(IncidentKind.JOBS_STALLED, source=function, reason=reason)
 
 
 def slices(items: Sequence[T], size: int) -> list[Sequence[T]]:
