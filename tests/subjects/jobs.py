@@ -87,7 +87,7 @@ class JobsProcess(Leaver):
         assert scope is not None
 
         async def draw(number: int) -> int:
-            self._book.runs(self.host, (job_id, number), scope.execution.revision)
+            self._book.runs(self.host, (job_id, number), scope.execution.claim.revision)
             context.progress(number / STEPS)
             await asyncio.sleep(self._chance.uniform(0.0, PAUSE_S))
             if self._chance.random() < 0.02:
@@ -96,7 +96,7 @@ class JobsProcess(Leaver):
 
         async def noted(number: int) -> int:
             result = await (context.step(draw, number) if number < STEPS - 1 else context.input("Which?", int))
-            self._book.returns(self.host, (job_id, number), scope.execution.revision, result)
+            self._book.returns(self.host, (job_id, number), scope.execution.claim.revision, result)
             return result
 
         first = await noted(0)

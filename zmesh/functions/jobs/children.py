@@ -76,7 +76,7 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
 
 
 def _parent_of(job: Execution) -> Parent:
-    return Parent(job.function, job.job_id, job.record, job.revision)
+    return Parent(job.function, job.job_id, job.record, job.claim.revision)
 
 
 def needs_retry(child: JobRecord, parent: JobRecord) -> bool:

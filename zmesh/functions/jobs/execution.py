@@ -86,9 +86,6 @@ class JobScope(NamedTuple):
     execution: Execution
     scope: Scope
 
-    def next_key(self, identity: bytes) -> str:
-        return self.scope.next_key(identity)
-
 
 def current_scope() -> JobScope | None:
     """Return the current task's ``JobScope``, or None if the task is not part of a job that runs on this event loop."""
@@ -127,14 +124,14 @@ class Execution(JobInvocation):
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup
         self.set_obstacle = attempt.set_obstacle
+        self.claim = attempt.claim
+        self.slot = attempt.slot
         self._attempt = attempt
         self._context = context
         self._store = context.store
         self._runtime = context.store.runtime
         self._lifecycle = attempt.lifecycle
-        self._claim = attempt.claim
         self._journal = attempt.journal
-        self._slot = attempt.slot
         self._output = attempt.output
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
@@ -143,28 +140,18 @@ class Execution(JobInvocation):
         # ``_root`` will run the function's operations and manage the job's concurrency slot. Hold the slot here until
         # ``_root`` is created.
         self._root: Scope | None = None
-        self._slot.hold()
+        self.slot.hold()
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
         # the job's own cleanup code leaves running.
         self._subprocesses: list[Subprocess] = []
         self._storing_timeout: asyncio.Task[None] | None = None
         self._handover: tuple[JobRecord, list[Operation]] | None = None
         if record.state is JobState.CANCELLED:
-            self.cancel(revision)
+            self.claim.note_cancelled(revision)
 
     @property
     def record(self) -> JobRecord:
-        return self._claim.record
-
-    @property
-    def revision(self) -> int:
-        """The store revision of the worker's claim. This attempt's writes succeed only while the claim is unchanged."""
-        return self._claim.revision
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the worker no longer owns the job in the store, for example because the result has been stored."""
-        return self._claim.is_settled
+        return self.claim.record
 
     @property
     def is_stopped(self) -> bool:
@@ -178,22 +165,9 @@ class Execution(JobInvocation):
     @property
     def is_suspended(self) -> bool:
         """Whether the job is idle, has no pending writes, and is marked as suspended in the store."""
-        if self._slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
+        if self.slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
             return False
-        return self._claim.is_stored_as_suspended and self._output.is_flushed
-
-    @property
-    def has_threads(self) -> bool:
-        return self._slot.has_busy_threads
-
-    @property
-    def needs_slot(self) -> bool:
-        """Whether the job needs a concurrency slot, because some part of it is ready to run."""
-        return self._slot.is_needed
-
-    @property
-    def has_slot(self) -> bool:
-        return self._slot.has_slot
+        return self.claim.is_stored_as_suspended and self._output.is_flushed
 
     @property
     def progressed_at(self) -> float:
@@ -204,11 +178,11 @@ class Execution(JobInvocation):
         """Register a store key that the journal did not write, so that the key is cleaned up with the job's data."""
         self._journal.keys.setdefault(key)
 
-    def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
-        """Return the store keys of the child jobs that this job no longer needs. ``data`` is this job's history."""
+    def without_handled_children(self, data: Sequence[KeyValue]) -> list[KeyValue]:
+        """Return this job's history without the links to the child jobs that it no longer needs."""
         settled = settled_children(self._journal.decode_entries(data))
         prefix = self._journal.prefix + JOB_CHILD
-        return {stored.key for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] in settled}
+        return [stored for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] not in settled]
 
     # -- from start to end ---------------------------------------------------------------------------------------------
 
@@ -227,7 +201,7 @@ class Execution(JobInvocation):
             try:
                 outcome = await labelled(run_awaitable)(self._call_function(data))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # Any error is the job's outcome.
-                if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self._claim.is_cancelled:
+                if isinstance(error, asyncio.CancelledError) and is_cancelled() and not self.claim.is_cancelled:
                     # The task was cancelled but the job was not, as in a shutdown. Stop without storing a failure.
                     self._lifecycle.stop()
                 outcome = error
@@ -236,8 +210,8 @@ class Execution(JobInvocation):
             self._lifecycle.end()
             self._count_attempt(outcome, began)
             await (self._storing_timeout or self._store_outcome(outcome))
-            if self.is_settled:
-                await self._claim.discard_uploads()
+            if self.claim.is_settled:
+                await self.claim.discard_uploads()
         finally:
             if timer is not None:
                 timer.cancel()
@@ -246,8 +220,8 @@ class Execution(JobInvocation):
                 release_locals(outcome)
             # Break the reference cycle between this frame and an exception's traceback.
             del outcome
-        if self._claim.store_error is not None:
-            raise self._claim.store_error
+        if self.claim.store_error is not None:
+            raise self.claim.store_error
 
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
         """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
@@ -263,11 +237,11 @@ class Execution(JobInvocation):
         with as_job_work(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
-                self._claim.update(trace=headers)  # Later attempts continue this trace.
+                self.claim.update(trace=headers)  # Later attempts continue this trace.
             arguments = await self._load(data)
             self._root = root = Scope(self._attempt)
-            self._slot.release()
-            if self._claim.is_cancelled:
+            self.slot.release()
+            if self.claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)
             self._log.capture()
@@ -291,11 +265,11 @@ class Execution(JobInvocation):
         self._output.load(values)
         self._earlier_attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         # A cancelled job is run only to let it clean up. If it has recorded nothing, skip its function.
-        if self._claim.is_cancelled and not self._journal.has_entries:
+        if self.claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
         if JOB_ARGUMENTS not in values:
             raise InvalidArguments(f"{self.function}: the job's stored arguments are missing")
-        if record.crashes >= self._context.max_crashes and not self._claim.is_cancelled:
+        if record.crashes >= self._context.max_crashes and not self.claim.is_cancelled:
             raise NodesLost(
                 f"the job's worker crashed or stalled {record.crashes} times without completing a step. The job may be "
                 "crashing the process, running out of memory, or blocking the event loop: check the workers' logs"
@@ -306,16 +280,16 @@ class Execution(JobInvocation):
         except InvalidArguments as error:
             raise _Undecodable(f"cannot decode the job's arguments on {self._runtime.node_id}: {error}") from None
         limit = self._context.settings.key_limit
-        if limit is not None and not (record.concurrency_key or self._claim.is_cancelled):
+        if limit is not None and not (record.concurrency_key or self.claim.is_cancelled):
             await self._requeue_with_key(limit, arguments.values)
         # ``Job.unblock`` lets one attempt diverge from the job's history. Clear the flag, so that later attempts are
         # checked again.
         if record.is_unblocked:
-            self._claim.update(is_unblocked=False)
+            self.claim.update(is_unblocked=False)
         if arguments.completion is not None:
             self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.completion))
         if arguments.is_volatile:
-            self._claim.require_format_5()
+            self.claim.require_format_5()
             await self._journal.flush_shielded()
         return arguments.values
 
@@ -327,7 +301,7 @@ class Execution(JobInvocation):
             # Jobs without a usable key share one, so that no limit is exceeded.
             key = limit.key_of({})
         record = replace(self.record, worker="", starts=self.record.starts - 1, began_ms=0, crashes=0, computed_key=key)
-        await self._claim.stop_on_error(self._claim.requeue(replace(record, state=record.unclaimed_state)))
+        await self.claim.stop_on_error(self.claim.requeue(replace(record, state=record.unclaimed_state)))
         self._lifecycle.stop()
         raise asyncio.CancelledError
 
@@ -337,10 +311,10 @@ class Execution(JobInvocation):
         Steps are still running if, for example, only one branch of a ``gather`` has failed.
         """
         if self._lifecycle.state is AttemptState.RUNNING:
-            self._slot.hold()
+            self.slot.hold()
             root.close()
-            self._slot.release()
-            await self._slot.drain(STEP_GRACE_S)
+            self.slot.release()
+            await self.slot.drain(STEP_GRACE_S)
             self._output.queue_batches()
             if not self._journal.is_flushed:
                 await self._journal.flush_shielded()
@@ -350,7 +324,7 @@ class Execution(JobInvocation):
         # If the attempt was stopped, the code that stopped it is responsible for updating the store.
         if lifecycle.state is AttemptState.STOPPED:
             return
-        if self._claim.is_cancelled:
+        if self.claim.is_cancelled:
             await self._end_cleanup(outcome)
         elif lifecycle.state is AttemptState.BLOCKED and self._attempt.restart is not None:
             await self._store_failure(NotReplayable(lifecycle.blocked_reason))
@@ -376,7 +350,7 @@ class Execution(JobInvocation):
     async def _decline(self, reason: str, *, is_blocked: bool) -> None:
         record = declined(self.record, reason, is_blocked=is_blocked)
         record, writes = self._end_attempt(record, "blocked", error_text=record.obstacle)
-        await self._claim.requeue(record, *writes)
+        await self.claim.requeue(record, *writes)
 
     async def _store_result(self, result: StoredResult) -> None:
         """Store the job's result, and mark the job as done.
@@ -470,7 +444,7 @@ class Execution(JobInvocation):
             wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
             obstacle = "" if is_unrecorded else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
-            await self._claim.requeue(waiting, *writes)
+            await self.claim.requeue(waiting, *writes)
             return
         record = replace(record, error_type=error_type, error_text=text, details=None, crashes=0)
         has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
@@ -487,7 +461,7 @@ class Execution(JobInvocation):
             await self._end_job(replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
         else:
             wakes_ms = self._runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
-            await self._claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
+            await self.claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
 
     async def _end_job(
         self, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
@@ -495,7 +469,7 @@ class Execution(JobInvocation):
         """Store the job's final status. Returns None if this worker no longer owned the job."""
         record = replace(record, changed_ms=self._runtime.wall_ms())
         ending = self._store.keys.end_writes(self.job_id, record, size, has_data=has_data, has_log=has_log)
-        done = await self._claim.settle(*ending, *writes)
+        done = await self.claim.settle(*ending, *writes)
         if done is not None:
             self._store.retention.record_end(done, size)
             self._runtime.ended_jobs[record.state] += 1
@@ -510,7 +484,7 @@ class Execution(JobInvocation):
         """Stop the function, and fail the attempt. A separate task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
             self.stop()
-            storing = self._claim.stop_on_error(self._store_failure(error))
+            storing = self.claim.stop_on_error(self._store_failure(error))
             self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
 
     def _stacks(self) -> list[Frames]:
@@ -519,18 +493,15 @@ class Execution(JobInvocation):
     def _note_subprocesses(self) -> None:
         # Finding the job's subprocesses requires reading the stacks of all threads. That is slow, so skip it if the job
         # has returned or is suspended.
-        is_running = self.needs_slot and self._lifecycle.state is not AttemptState.ENDED
-        if is_running or self.has_threads:
+        is_running = self.slot.is_needed and self._lifecycle.state is not AttemptState.ENDED
+        if is_running or self.slot.has_busy_threads:
             age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
             self._subprocesses += awaited_subprocesses(self._stacks(), age_s)
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
-    def cancel(self, revision: int) -> None:
-        """Cancel the job's function, and let it clean up. ``revision`` is the store revision of the cancellation."""
-        self._claim.note_cancelled(revision)
-
     def _on_cancel(self) -> None:
+        """Cancel the job's function, and let it clean up."""
         if self._lifecycle.state is AttemptState.RUNNING:
             self._note_subprocesses()
             self._lifecycle.request_cancel()
@@ -540,24 +511,24 @@ class Execution(JobInvocation):
 
     async def _limit_cleanup(self) -> None:
         grace_s = self._context.grace_s
-        self._slot.hold()
+        self.slot.hold()
         try:
             # The grace period starts once the job has a concurrency slot.
-            await self._slot.acquire()
+            await self.slot.acquire()
             began = self._lifecycle.loop.time()
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
                     await self._lifecycle.cancel_delivered.wait()
                     await asyncio.sleep(0)
         finally:
-            self._slot.release()
+            self.slot.release()
         await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
             await self._log.flush()
             # A store error can be ignored here, because the worker detects it separately.
             with suppress(NetworkError):
-                await self._claim.settle()
+                await self.claim.settle()
             self.stop()
 
     async def _end_cleanup(self, outcome: StoredResult | BaseException) -> None:
@@ -566,7 +537,7 @@ class Execution(JobInvocation):
         elif isinstance(outcome, Exception):
             self._warn_of_cleanup(f"it raised {outcome!r}")
         await self._log.flush()
-        await self._claim.settle()
+        await self.claim.settle()
 
     def _warn_of_cleanup(self, reason: str) -> None:
         logger.warning(
@@ -579,7 +550,7 @@ class Execution(JobInvocation):
         """Stop the function without storing anything, because this worker no longer owns the job."""
         self._note_subprocesses()
         self._lifecycle.stop_after_cleanup(self._context.grace_s)
-        self._claim.note_lost()
+        self.claim.note_lost()
 
     def stop(self) -> None:
         self._note_subprocesses()
@@ -599,15 +570,15 @@ class Execution(JobInvocation):
     async def wait_closed(self) -> None:
         """Wait until all tasks and threads of this attempt have ended. Call ``close`` first."""
         await self._lifecycle.wait_for_tasks()
-        await self._slot.wait_for_threads()
+        await self.slot.wait_for_threads()
 
     async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
         """Give the running steps up to ``grace_s`` to finish, cancel those that remain, and requeue the job."""
-        await self._slot.drain(grace_s)
+        await self.slot.drain(grace_s)
         # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
-        if waits_for_threads and self.has_threads:
-            await self._slot.drain(None)
-        if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
+        if waits_for_threads and self.slot.has_busy_threads:
+            await self.slot.drain(None)
+        if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.claim.is_settled:
             self.stop()
             # A drain and a shutdown may both call this method. Cache the writes, because ``_end_attempt`` closes the
             # job's log and must run only once. Only one caller's transaction will succeed.
@@ -616,7 +587,7 @@ class Execution(JobInvocation):
                 record, writes = self._end_attempt(replace(record, state=record.unclaimed_state), "moved")
                 self._handover = record, [*self._journal.take_batch(), *writes]
             record, operations = self._handover
-            await self._claim.hand_over(record, *operations)
+            await self.claim.hand_over(record, *operations)
 
     # -- what the function calls ---------------------------------------------------------------------------------------
 
@@ -629,13 +600,13 @@ class Execution(JobInvocation):
         return self._lifecycle.cancel_delivered.is_set()
 
     def thread_began(self) -> Callable[[], None]:
-        return self._slot.thread_began()
+        return self.slot.thread_began()
 
     def call_in_thread(self, threads: ThreadPool, call: Callable[[], Any]) -> Awaitable[Any]:
         return super().call_in_thread(threads, partial(labelled(run_call), call))
 
     def report(self, fraction: float | None, text: str) -> None:
-        self._claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))
+        self.claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))
         self._lifecycle.note_progress()
         self._journal.flush_soon(0.0)
 

@@ -33,7 +33,7 @@ from zmesh.functions.jobs.queries.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.retention import RECLAIM_INTERVAL_S, RETENTION_RULE, reclaim
-from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, slices
 from zmesh.functions.jobs.settings import JobSettings, checked_settings
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobSchedule, JobStatus, checked_id, id_suffix
 from zmesh.functions.jobs.store import JobStore
@@ -151,7 +151,7 @@ class JobService:
         """The functions that have a job with this id. All are read in one round trip."""
         timeout_s = self._runtime.with_min_wait(STORE_TIMEOUT_S)
         reads = [Get(JobKeys(function).status + job_id) for function in functions]
-        batches = [reads[first : first + MAX_TXN_OPERATIONS] for first in range(0, len(reads), MAX_TXN_OPERATIONS)]
+        batches = slices(reads, MAX_TXN_OPERATIONS)
         replies = await asyncio.gather(*(self._strong.read(tuple(batch), timeout_s) for batch in batches))
         pages = [page_at(done, index) for done in replies for index in range(len(done.answers))]
         return [function for function, page in zip(functions, pages, strict=True) if page.items or page.more]
@@ -241,10 +241,8 @@ def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | 
     checked_size(arguments, f"the arguments of {function}", is_json=is_json(arguments))
     if job_id is not None:
         return checked_id(job_id)
-    scope = current_scope()
-    if scope is None:
-        return None
-    return scope.next_key(child_identity(function, arguments))
+    current = current_scope()
+    return None if current is None else current.scope.next_key(child_identity(function, arguments))
 
 
 def _check_is_map(function: str, arguments: bytes) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -159,17 +160,15 @@ class GuardFailed(Exception):
     """A job was not queued, because its parent job or its cron schedule was changed concurrently."""
 
 
+@dataclass(slots=True, eq=False)
 class _StatusWaiter:
     """The state of one caller that is waiting for a job's status to change."""
 
-    __slots__ = ("must_read", "status", "wakeup")
-
-    def __init__(self) -> None:
-        self.wakeup = asyncio.Event()
-        # If this is True, ``status`` may be stale, and the caller must read the job from the store.
-        self.must_read = True
-        # This is the job's status from the store's latest change notification.
-        self.status: KeyValue | None = None
+    wakeup: asyncio.Event
+    # If this is True, ``status`` may be stale, and the caller must read the job from the store.
+    must_read: bool = True
+    # This is the job's status from the store's latest change notification.
+    status: KeyValue | None = None
 
 
 class JobStore(ABC):
@@ -474,7 +473,6 @@ class JobStore(ABC):
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
-        """Convert a stored record to the public ``JobStatus``."""
         fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
         fields["function"] = self.function
         fields["id"] = status.key.removeprefix(self.keys.status)
@@ -685,7 +683,7 @@ class JobStore(ABC):
 
     @contextmanager
     def _waiting_for(self, status_key: str) -> Iterator[_StatusWaiter]:
-        waiter = _StatusWaiter()
+        waiter = _StatusWaiter(asyncio.Event())
         self._waiters.setdefault(status_key, {})[waiter] = None
         if self._watch_task is None:
             self._watch_error = None

@@ -88,7 +88,7 @@ class JobQueue:
         elif self._rate_limiter is not None and entry.key.startswith(keys.permit):
             self._rate_limiter.update(entry, is_initial=is_initial)
         elif self.key_limiter is not None and entry.key.startswith(keys.gate):
-            self.key_limiter.update_gate(entry)
+            self.key_limiter.gate_versions[entry.key] = entry.version
         elif self.key_limiter is not None and entry.key.startswith(keys.hold):
             self.key_limiter.update_hold(entry)
         elif self.key_limiter is not None and entry.key == keys.computing and is_initial:

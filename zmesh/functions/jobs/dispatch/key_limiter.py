@@ -86,6 +86,7 @@ class KeyLimiter:
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
         self.suspects = ""  # the uids that an earlier dispatcher has listed
+        self.gate_versions: dict[str, int] = {}  # by store key
         self._first_revision = 0  # of this dispatcher's first read
         self._store = store
         self._signature = server.signature
@@ -94,7 +95,6 @@ class KeyLimiter:
         self._limit = limit
         self._ready = ready
         self._groups = defaultdict[str, _KeyGroup](_KeyGroup)
-        self._gate_versions: dict[str, int] = {}
         self._stalls = _StalledKeys(store)
         self._wakeup = asyncio.Event()
 
@@ -147,9 +147,6 @@ class KeyLimiter:
             self._keys.setdefault(job_id, (record.uid, ""))
         self._place(_FreeJob(-record.priority, revision, job_id, record.uid, at_front))
 
-    def update_gate(self, entry: KeyValue) -> None:
-        self._gate_versions[entry.key] = entry.version
-
     def update_hold(self, entry: KeyValue) -> None:
         name, _, job_id = entry.key.removeprefix(self._store.keys.hold).partition("/")
         key = name.partition(" ")[0]
@@ -177,7 +174,7 @@ class KeyLimiter:
         if not key or job_id in self._held_keys:
             return key, 0
         room = self._limit.jobs - len(self._groups[key].holders)
-        return key, self._gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
+        return key, self.gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
 
     def learn(self, job_id: str, key: str) -> None:
         """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""

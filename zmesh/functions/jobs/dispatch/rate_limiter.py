@@ -103,7 +103,6 @@ class RateLimiter:
             timer.cancel()
 
     def _cool_down(self, key: str, delay_s: float) -> None:
-        self._free.pop(key, None)
         self._timers[key] = self._loop.call_later(delay_s * (1 + MAX_CLOCK_DRIFT), self._make_free, key)
 
     def _make_free(self, key: str) -> None:

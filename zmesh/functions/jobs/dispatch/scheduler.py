@@ -47,7 +47,6 @@ class Scheduler:
         self._state: ScheduleState | None = None
         # The revision is 0 while the store has no state for the schedule.
         self._state_revision = 0
-        self._last_job_id = ""
         self._wakeup = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
@@ -55,7 +54,6 @@ class Scheduler:
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
             self._state = decode_or_none(entry.value, ScheduleState) if entry.version else None
-            self._last_job_id = "" if self._state is None else self._state.last_job_id
         elif entry.version:
             self._candidates[entry.key] = entry.create_revision, entry.value
         else:
@@ -63,7 +61,7 @@ class Scheduler:
         self._wakeup.set()
 
     def note_end(self, job_id: str) -> None:
-        if job_id == self._last_job_id:
+        if self._state is not None and job_id == self._state.last_job_id:
             self._wakeup.set()
 
     async def run(self, loaded: asyncio.Event) -> NoReturn:
@@ -114,8 +112,8 @@ class Scheduler:
             self._report("")
             self.next_ms = occurrence_ms
             return timer_s(occurrence_ms - now_ms)
-        if self._last_job_id in self._open_jobs:
-            self._report(describe_overlap(self._store.function, self._last_job_id))
+        if state.last_job_id in self._open_jobs:
+            self._report(describe_overlap(self._store.function, state.last_job_id))
             return None
         await self._spawn(state, state.started(cron, occurrence_ms))
         return RETRY_S

@@ -49,8 +49,8 @@ class ClaimRequest:
         isolation: asyncio.Lock,
     ) -> None:
         """``worker`` is registered under ``lease``, among ``workers``. A poison candidate must hold ``isolation``."""
-        # This is the job's open key. It has the offered value until the claim succeeds, and then the claimed value.
-        self.entry = KeyValue(context.store.keys.open + offer.job_id, offer.record, 0, offer.revision, 1, 0)
+        # The revision of the job's open key is that of the offer until the claim succeeds, and then that of the claim.
+        self.revision = offer.revision
         # The claim is stored, or the outcome of its transaction is unknown.
         self.may_be_written = False
         self.has_slot = True  # This is ignored once an execution owns the slot.
@@ -62,6 +62,7 @@ class ClaimRequest:
         self._keys = context.store.keys
         self._loop = asyncio.get_running_loop()
         self._job_id = offer.job_id
+        self._open_key = self._keys.open + offer.job_id
         self._queued = record
         self._worker = worker
         self._lease = lease
@@ -78,18 +79,16 @@ class ClaimRequest:
 
     async def write(self) -> JobRecord | None:
         """Claim the job. Returns its new record, or None if this worker must not run it. Raises the store's errors."""
-        entry = self.entry
         is_cleanup = self._queued.state is JobState.CANCELLED
         # Give up on a cleanup that keeps crashing its workers.
         if is_cleanup and self._queued.crashes >= self._context.max_crashes:
-            txn = Txn((unchanged(entry.key, entry.mod_revision),), (Delete(entry.key),))
+            txn = Txn((unchanged(self._open_key, self.revision),), (Delete(self._open_key),))
             await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
             return None
         record = await self._claimed_record()
         if self._concurrency_key:
             record = replace(record, concurrency_key=self._concurrency_key)
         writes = self._keys.open_writes(self._job_id, record)
-        claimed = writes[0].value
         try:
             done = await self._transact(writes[:1] if is_cleanup else writes)  # a cancelled job's status is final
         except LeaseGone:
@@ -97,24 +96,24 @@ class ClaimRequest:
             self.is_held_elsewhere = True
             return None
         if done.succeeded:
-            self.entry = replace(entry, value=claimed, mod_revision=done.revision)
+            self.revision = done.revision
             self._data = page_at(done, len(self._attempt_writes))
             return record
         stored = item_at(done, 0)
-        if stored is not None and stored.value == claimed:  # an earlier try has succeeded without a reply
-            self.entry = stored
+        if stored is not None and stored.value == writes[0].value:  # an earlier try has succeeded without a reply
+            self.revision = stored.mod_revision
             self.may_be_written = True
             return record
-        self.is_held_elsewhere = stored is not None and stored.mod_revision == entry.mod_revision
+        self.is_held_elsewhere = stored is not None and stored.mod_revision == self.revision
         return None
 
     async def _transact(self, writes: Sequence[Put]) -> TxnDone:
-        conditions = [unchanged(self.entry.key, self.entry.mod_revision), *self._limits.compares]
+        conditions = [unchanged(self._open_key, self.revision), *self._limits.compares]
         if self._queued.worker not in ("", self._worker):
             conditions.append(absent(self._keys.worker + self._queued.worker))
         operations: list[Operation] = [*self._attempt_writes, Range(self._keys.data(self._queued)), *writes]
         operations += self._limits.then
-        txn = Txn(tuple(conditions), tuple(operations), (Get(self.entry.key),))
+        txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key),))
         write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         self._confirmed_at = self._loop.time()
         self.may_be_written = True

@@ -54,11 +54,12 @@ class WorkerSupervisor:
         channel = DispatchChannel(node.state_host.channel, self._processes, self._runtime.access)
         self._shared = SharedByWorkers(self._processes, store_of, channel)
         self._stalled_writes = StalledWrites(self._runtime.incidents)
-        self._is_watching_agents = False
         self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
         escape_logs()  # the loggers of jobs did not exist yet when the node was created
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_draining = add_drainable(node.coordination, self)
+        with without_deadline():
+            self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
 
     def add(self, server: FunctionServer, settings: JobSettings, agent_id: int, store: JobStore) -> None:
         """Run jobs of a function until its agent is closed."""
@@ -69,9 +70,6 @@ class WorkerSupervisor:
             store, server, slots, self._tasks, self._stalled_writes, max_crashes, grace_s, settings
         )
         with without_deadline():
-            if not self._is_watching_agents:
-                self._is_watching_agents = True
-                self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
             self._start_workers()
 
     def runs(self, function: str, job_id: str) -> bool:

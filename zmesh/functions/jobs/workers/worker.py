@@ -163,22 +163,21 @@ class Worker:
                 # If the claim still reaches the store, the job becomes free when the lease ends.
                 task.cancel()
         executions = self._executions.values()
-        has_abandoned = False
-        if not (self._threads_hold_keys() or (waits_for_threads and any(each.has_threads for each in executions))):
-            for execution in executions:
-                # Ending the lease frees all suspended jobs at once, which saves a write per job.
-                if execution.is_suspended:
-                    execution.abandon()
-                    has_abandoned = True
+        has_threads = any(each.slot.has_busy_threads for each in executions)
+        must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
+        # Ending the lease frees all suspended jobs at once, which saves a write per job.
+        abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
+        for execution in abandoned:
+            execution.abandon()
         hand_overs = [
             execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
             for execution in executions
-            if not execution.is_settled
+            if not execution.claim.is_settled
         ]
-        if has_abandoned:
+        if abandoned:
             hand_overs.append(self._store.note_departure(self._name))
         await asyncio.gather(*hand_overs, return_exceptions=True)
-        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.is_settled]
+        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
         if ending:
             await asyncio.wait(ending)
         await self._unregister(waits_for_threads=waits_for_threads)
@@ -198,7 +197,7 @@ class Worker:
 
     def _threads_hold_keys(self) -> bool:
         executions = *self._executions.values(), *self._closing.values()
-        return self._context.settings.key_limit is not None and any(each.has_threads for each in executions)
+        return self._context.settings.key_limit is not None and any(each.slot.has_busy_threads for each in executions)
 
     def close(self) -> None:
         """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
@@ -224,12 +223,11 @@ class Worker:
         """
         strong = self._strong
         while self._should_be_registered():
-            lease_lost = asyncio.Event()
-            self._lease_lost = lease_lost
+            self._lease_lost = asyncio.Event()
             # The lease must outlast the busy limit even if the process becomes busy just before a renewal.
             busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
             lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
-            grant = partial(strong.grant, lease_s, lost=lease_lost.set)
+            grant = partial(strong.grant, lease_s, lost=self._lease_lost.set)
             self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
             # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
             if self._has_left:
@@ -239,11 +237,11 @@ class Worker:
                 txn = self._registration()
                 await retry_until_available(strong.transact, txn, STORE_TIMEOUT_S, except_on=(LeaseGone,))
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
-                while not lease_lost.is_set():
+                while not self._lease_lost.is_set():
                     self._store.retention.prune_soon()
                     with suppress(TimeoutError):
                         async with asyncio.timeout(PRUNE_INTERVAL_S):
-                            await lease_lost.wait()
+                            await self._lease_lost.wait()
             if self._lease:
                 strong.held_leases.end_soon(self._lease)
         if self._has_left:
@@ -370,7 +368,7 @@ class Worker:
                     self._early_states[job_id] = state
             elif state.revision > self._client.dropped.get(job_id, inf) and state.worker != self._name:
                 del self._client.dropped[job_id]
-        elif state.revision <= execution.revision:
+        elif state.revision <= execution.claim.revision:
             return
         elif not state.is_claim_of(execution.record):
             if not execution.is_stopped:
@@ -378,7 +376,7 @@ class Worker:
             execution.abandon()
         elif state.is_cancelled:
             self._note_interruption(job_id)
-            execution.cancel(state.revision)
+            execution.claim.note_cancelled(state.revision)
 
     def _note_interruption(self, job_id: str) -> None:
         self._interrupted.add(job_id)
@@ -429,7 +427,7 @@ class Worker:
     def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
         # Threads can remain at this point only if the node is leaving.
-        has_threads = closing is not None and self._closing.pop(closing).has_threads
+        has_threads = closing is not None and self._closing.pop(closing).slot.has_busy_threads
         if not has_threads:
             self._limits.release_hold(job_id)
 
@@ -445,20 +443,21 @@ class Worker:
             execution.close()
         elif claim.has_slot:
             self._context.slots.leave()
-        if execution is None or not (execution.has_threads or job_id in self._interrupted or self._is_leaving):
+        has_threads = execution is not None and execution.slot.has_busy_threads
+        if execution is None or not (has_threads or job_id in self._interrupted or self._is_leaving):
             self._end_attempt(job_id)
         else:
             closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
             self._closing[closing] = execution
             closing.add_done_callback(partial(self._end_attempt, job_id))
-            if execution.has_threads and self._context.settings.key_limit is not None:
+            if has_threads and self._context.settings.key_limit is not None:
                 self._defer(job_id)  # The dispatcher then says whether jobs wait for the key.
         self._interrupted.discard(job_id)
         self._client.refill()
         # A claim can succeed without a reply, and its retry can fail.
-        may_be_claimed = (was_own or claim.may_be_written) if execution is None else not execution.is_settled
+        may_be_claimed = (was_own or claim.may_be_written) if execution is None else not execution.claim.is_settled
         if may_be_claimed and not self._is_leaving:
-            self._client.dropped[job_id] = claim.entry.mod_revision
+            self._client.dropped[job_id] = claim.revision
             self._client.ask_soon()
             self._verify([job_id])
         if claim.is_held_elsewhere:
@@ -469,9 +468,9 @@ class Worker:
             record = await claim.write()
             if record is None:
                 return
-            execution = Execution(self._context, job_id, record, claim.entry.mod_revision, claim.release_isolation)
+            execution = Execution(self._context, job_id, record, claim.revision, claim.release_isolation)
             self._executions[job_id] = execution
-            self._client.known_revision = execution.revision
+            self._client.known_revision = execution.claim.revision
             if job_id in self._early_states:
                 self._check_claim(job_id, self._early_states[job_id])
             data = await claim.read_data()
@@ -484,9 +483,7 @@ class Worker:
     async def _run(self, execution: Execution, claim: ClaimRequest, data: Sequence[KeyValue]) -> None:
         record = execution.record
         if record.generation and record.state is not JobState.CANCELLED:
-            handled = execution.handled_children(data)
-            unhandled = (entry for entry in data if entry.key not in handled)
-            links = children_in(unhandled, self._keys.data(record) + JOB_CHILD)
+            links = children_in(execution.without_handled_children(data), self._keys.data(record) + JOB_CHILD)
             await retry_children(self._shared.store_of, execution, list(links))
         if not await claim.holds_limits() or execution.is_stopped:
             return
@@ -499,8 +496,8 @@ class Worker:
 
     def _activity(self) -> WorkerActivity:
         executions = self._executions.values()
-        active = [execution for execution in executions if execution.needs_slot]
-        running = [execution.job_id for execution in active if execution.has_slot]
+        active = [execution for execution in executions if execution.slot.is_needed]
+        running = [execution.job_id for execution in active if execution.slot.has_slot]
         has_waiting_jobs = self._client.latest.has_ready_jobs or len(running) < len(active)
         return WorkerActivity(
             progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
