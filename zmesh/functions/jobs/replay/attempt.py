@@ -92,7 +92,7 @@ class AttemptContext:
     def block_unless_unblocked(self, reason: str) -> None:
         """Block the job and raise ``CancelledError``, unless an operator has let this attempt diverge."""
         if not self.may_diverge:
-            self.lifecycle.block(encodable(reason))
+            self.lifecycle.block(reason)
             raise asyncio.CancelledError from None
 
     def clear_question(self) -> None:

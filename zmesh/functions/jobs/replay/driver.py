@@ -31,7 +31,6 @@ from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS, SLEEP, Wakeup
 from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
-from zmesh.messaging.protocol.frames import encodable
 
 # A replayed job gets this much extra time to reach its next operation, compared with the original run.
 PATIENCE_S: Final = 3.0
@@ -68,9 +67,9 @@ class Driver:
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
         # This ordered set has everything that the job or step is awaiting, including waits that are not recorded.
-        self.open: dict[object, None] = {}
+        self._open: dict[object, None] = {}
         self.running = 0  # This counts the operations that are executing.
-        self.finished: deque[JobOperation] = deque()
+        self.finished: deque[tuple[JobOperation, Entry]] = deque()
         self._attempt = attempt
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
@@ -111,6 +110,25 @@ class Driver:
             self.end_replay()
 
     # -- called by the scope -------------------------------------------------------------------------------------------
+
+    def begin(self, owner: object) -> None:
+        """Note that the current task awaits ``owner``, an operation or an unrecorded wait, until ``end`` is called."""
+        # The first open operation takes over the scope's hold on the slot, and the last one gives it back.
+        if self._open or self._clock.is_closed:
+            self._slot.hold()
+        if self._open:
+            # If several operations were already open, they are known not to be alone.
+            for each in (owner, next(iter(self._open))):
+                if isinstance(each, JobOperation):
+                    each.is_alone = False
+        self._open[owner] = None
+        self._lifecycle.track(owner)
+
+    def end(self, owner: object) -> None:
+        del self._open[owner]
+        self._lifecycle.untrack(owner)
+        if self._open or self._clock.is_closed:
+            self._slot.release()
 
     def unreplayed(self) -> list[Entry]:
         """Return the history entries of this job or step that its code has not reached yet."""
@@ -203,6 +221,8 @@ class Driver:
     def close(self) -> None:
         self.end_replay()
         self._activity.set()
+        if not self._open:
+            self._slot.release()
 
     # -- delivering ----------------------------------------------------------------------------------------------------
 
@@ -252,12 +272,12 @@ class Driver:
                 return False
         return True
 
-    async def _settle(self) -> None:
+    async def _settle(self, *, again: bool = False) -> None:
         """Yield to the event loop several times, so that the job's code can react to the delivered outcomes.
 
         The number of iterations is fixed, because asyncio does not report when the loop is idle.
         """
-        if not self._is_settled:
+        if again or not self._is_settled:
             self._is_settled = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
@@ -267,7 +287,7 @@ class Driver:
 
         The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
         """
-        if len(self.open) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
+        if len(self._open) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
             await self._settle()
 
     def _deliver(self, operation: JobOperation) -> None:
@@ -288,7 +308,7 @@ class Driver:
     async def _record_turn(self) -> None:
         """Store the outcomes of the finished operations, and deliver those outcomes to the job's code."""
         turn = self._recorder.next_turn()
-        operations: list[JobOperation] = []
+        outcomes: dict[JobOperation, Entry] = {}
         writes: list[Write] = []
         size = 0
         # Outcomes are normally stored before the job's code sees them. If ``can_wait`` stays true, they are stored in
@@ -296,23 +316,16 @@ class Driver:
         # a sleep. The operation must also not have run concurrently with another.
         can_wait = True
         while self.finished and len(writes) < BATCH_OPERATIONS - 1:
-            operation = self.finished[0]
-            entry = operation.entry
-            size += 0 if entry is None else len(entry.data)
-            if operations and size > BATCH_BYTES:
+            operation, entry = self.finished[0]
+            size += len(entry.data)
+            if outcomes and size > BATCH_BYTES:
                 break
             self.finished.popleft()
-            is_kept = (
-                entry is not None and entry.outcome is EntryOutcome.RESULT and not self._attempt.claim.is_cancelled
-            )
-            if entry is not None and (is_kept or not operation.future.cancelled()):
-                operation.entry = replace(entry, ended=(turn, self._clock.now()))
-                operations.append(operation)
+            is_result = entry.outcome is EntryOutcome.RESULT
+            if (is_result and not self._attempt.claim.is_cancelled) or not operation.future.cancelled():
+                operation.entry = outcomes[operation] = replace(entry, ended=(turn, self._clock.now()))
                 writes += [self._recorder.put(operation.entry), *operation.writes]
-                is_repeatable = entry.outcome is EntryOutcome.RESULT and operation.kind not in (
-                    OperationKind.STEP,
-                    OperationKind.INPUT,
-                )
+                is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
                 can_wait = can_wait and is_repeatable and operation.is_alone
         if can_wait and not (self._journal.is_behind or self._attempt.restart):
             self._journal.add(*writes)
@@ -323,10 +336,10 @@ class Driver:
             # The write is dropped if the job was cancelled meanwhile. Put the operations back in the queue, so that the
             # job sees the cancellation before their outcomes.
             if group.is_dropped:
-                self.finished.extendleft(reversed(operations))
+                self.finished.extendleft(reversed(outcomes.items()))
                 return
             self._attempt.release_isolation()
-        if self._attempt.restart is not None and operations and not self._would_repeat_step(operations):
+        if self._attempt.restart is not None and outcomes and not self._would_repeat_step(outcomes):
             # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
             # belongs to the worker.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
@@ -334,11 +347,11 @@ class Driver:
         await self._clock.make_room()
         self._recorder.note_wakeups()
         self._recorder.turn = turn
-        for operation in operations:
+        for operation in outcomes:
             self._deliver(operation)
         await self._settle_if_concurrent()
 
-    def _would_repeat_step(self, recorded: list[JobOperation]) -> bool:
+    def _would_repeat_step(self, recorded: dict[JobOperation, Entry]) -> bool:
         """Whether restarting the job now would repeat a running step that has recorded no operations of its own."""
         others = [each for each in self._lifecycle.tracked() if isinstance(each, JobOperation) and each not in recorded]
         steps = [each for each in others if each.kind is OperationKind.STEP and each.has_started]
@@ -407,19 +420,15 @@ class Driver:
                 self._deliver(operation)
         await self._settle_if_concurrent()
 
-    def _has_reached(self, event: ReplayEvent) -> bool:
-        entry = event.entry
-        if event.action is Action.AWAIT_BEGIN:
-            return entry.of_try in self._begun
-        return event.action is Action.DELIVER or entry.key not in self._matched
-
     async def _reach(self, event: ReplayEvent) -> bool:
         """Wait for the job's code to do what ``event`` recorded: start an operation, or stop awaiting one.
 
         Returns True if the replay can move on to the next event, or False if the caller must try again.
         """
         time_us = event.position[1]
-        if self._has_reached(event):
+        must_begin = event.action is Action.AWAIT_BEGIN and event.entry.of_try not in self._begun
+        must_abandon = event.action is Action.AWAIT_ABANDON and event.entry.key in self._matched
+        if not (must_begin or must_abandon):
             return True
         for _ in range(MAX_TIMERS):
             if not self._is_settled:
@@ -479,8 +488,7 @@ class Driver:
         for _ in range(MAX_TIMERS):
             if not self._clock.fire_next(until_us):
                 return
-            self._is_settled = False
-            await self._settle()
+            await self._settle(again=True)
 
     async def _wait_for_code(self, expected_s: float) -> bool:
         """Wait for the job's code to make progress. Returns False if the wait times out."""
@@ -504,8 +512,7 @@ class Driver:
             self._attempt.busy_replays += 1
         # If the event loop was blocked, the job's code had no chance to run before the timeout. Let it run now.
         if not self._activity.is_set():
-            self._is_settled = False
-            await self._settle()
+            await self._settle(again=True)
         self._is_settled = not self._activity.is_set()
         return self._activity.is_set()
 
@@ -612,8 +619,7 @@ class Driver:
                 clock.fire(wakeup)
             self._deadline = None
             clock.move_to(min(wakeups[0].due_us, group.time_us) if group.counts else group.time_us)
-            self._is_settled = False
-            await self._settle()
+            await self._settle(again=True)
             return not group.counts
         if clock.fire_next(group.time_us):
             self._is_settled = False
@@ -668,8 +674,7 @@ class Driver:
 
         This runs after the replay. Operations that still have no match are executed as new operations.
         """
-        self._is_settled = False
-        await self._settle()
+        await self._settle(again=True)
         has_entries = any(self._calls.may_repeat(operation.identity) for operation in self._unnamed)
         if self._unordered or (has_entries and not self._tasks.is_idle and await self._wait_for_code(0.0)):
             return
@@ -704,13 +709,12 @@ class Driver:
                 await self._lifecycle.cancel_delivered.wait()
             finally:
                 self._attempt.busy_replays += 1
-            self._is_settled = False
-            await self._settle()
+            await self._settle(again=True)
             return
         await self._settle()
         if self._unordered:
             return
-        if self._recorder.has_entries or self.open:
+        if self._recorder.has_entries or self._open:
             self._recorder.note_mark(EntryOutcome.CANCELLED)
         await self._cancel()
 
@@ -721,8 +725,7 @@ class Driver:
             await asyncio.sleep(0.001)
             is_resuming = self._attempt.busy_replays > 1
         self._lifecycle.deliver_cancel()
-        self._is_settled = False
-        await self._settle()
+        await self._settle(again=True)
 
     def _resume_steps(self) -> bool:
         """Resume the steps that an earlier attempt left unfinished, so that they can clean up on cancellation.
@@ -753,7 +756,7 @@ def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
                 difference += (
                     f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "
                 )
-    return encodable(
+    return (
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
         f"has not asked for. {difference}Roll the code back, or unblock the job to run the new step. If the code has "
         "not changed, it is not deterministic: get times and random values from a step, and sort sets before you loop "

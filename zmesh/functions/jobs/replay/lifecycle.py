@@ -10,6 +10,7 @@ from typing import Any, Final
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import check
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK
+from zmesh.messaging.protocol.frames import encodable
 
 
 class AttemptState(enum.Enum):
@@ -57,6 +58,13 @@ class Lifecycle:
     def note_progress(self) -> None:
         self.progressed_at = self.loop.time()
 
+    def call_on_loop(self, function: Callable[..., object], *args: object) -> None:
+        """Call ``function`` on the job's event loop: at once in that loop's thread, and otherwise soon."""
+        if asyncio._get_running_loop() is self.loop:
+            function(*args)
+        else:
+            self.loop.call_soon_threadsafe(function, *args)
+
     def start(self) -> None:
         """Register the current task as the one that runs the job's function."""
         self._main = asyncio.current_task()
@@ -91,7 +99,7 @@ class Lifecycle:
 
     def block(self, reason: str) -> None:
         if not self.is_over:
-            self.blocked_reason = reason
+            self.blocked_reason = encodable(reason)
             self._move_to(AttemptState.BLOCKED)
             self._cancel_main()
 

@@ -31,18 +31,6 @@ class Likeness(enum.IntEnum):
     OTHER = 3
 
 
-class Match(NamedTuple):
-    """What the history has for a call."""
-
-    identity: CallIdentity
-    entry: Entry | None
-    opened: Entry | None
-    # This is the result of an earlier try that finished too late, for example after a timeout.
-    late: Entry | None = None
-    # This is the call's own entry, if the replay has already given it to another call. It is now marked as ``EXACT``.
-    misdelivered: Entry | None = None
-
-
 class _Recorded(NamedTuple):
     origin: CallOrigin
     checksums: tuple[int, ...]
@@ -124,8 +112,8 @@ class CallHistory:
         if identity.legacy_name is not None:
             self.names.give_back(identity.legacy_name)
 
-    def find(self, identity: CallIdentity) -> Match:
-        """Return the entries of a call, and its identity with the final names. A call without a name is a new one."""
+    def find(self, identity: CallIdentity) -> tuple[CallIdentity, Entry | None]:
+        """Return a call's identity with the final names, and its outcome. A call without a name is a new one."""
         namesakes = self._namesakes[identity.name.digest]
         name = identity.name if identity.name.text else namesakes.take_new()
         identity = identity._replace(name=name)
@@ -133,19 +121,18 @@ class CallHistory:
             # The legacy name would treat this call as a retry of another task's failed call.
             identity = identity._replace(legacy_name=None)
         entry = self._history.find(identity.of_try)
-        opened = self._history.opened.get(identity.of_try)
-        known = entry or opened
+        known = entry or self._history.opened.get(identity.of_try)
         if known is None:
             alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
         else:
             alias = known.alias
-        identity = identity._replace(alias=alias)
-        if entry is not None and self.has_origins and self._history.is_late(entry):
-            return Match(identity, None, opened, late=entry)
-        return Match(identity, entry, opened, misdelivered=self._check_inexact(identity, entry))
+        return identity._replace(alias=alias), entry
 
-    def _check_inexact(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
-        """Detect that an id in a call's arguments was not random: a later call has exactly the recorded arguments."""
+    def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
+        """Return a call's own entry, marked as ``EXACT``, if the replay has already given it to another call.
+
+        An id in that call's arguments was then not random, because this call has exactly the recorded arguments.
+        """
         arguments = identity.origin.arguments
         # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
         if not identity.call.binding or len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):

@@ -138,6 +138,7 @@ class StepOperation(Work):
         self._invocation = invocation
         self.step = step
         self.arguments = step.mutable_arguments()
+        step.remember_arguments(scope.objects.is_in_use)
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -38,7 +38,7 @@ class Work(JobOperation):
 
     # The next two attributes are set only if the operation is a step.
     step: Step | None = None
-    arguments: dict[int | str, Any] | None = None
+    arguments: Mapping[int | str, Any] = {}
     # This is the result of an earlier try that finished too late, for example after a timeout. If it is set, the
     # operation returns it instead of running again.
     late_result: bytes | None = None
@@ -116,7 +116,7 @@ class Scope:
         self._main.end()
         if self._is_set_up:
             self._driver.close()
-        if not (self._is_set_up and self._driver.open):
+        else:
             self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
@@ -126,7 +126,7 @@ class Scope:
         The id is not recorded, so a replay must make those calls in the same order.
         """
         self._set_up()
-        self._on_loop(self._announce)
+        self._lifecycle.call_on_loop(self._announce)
         return self._calls.names.take(identity).text
 
     def child_id(self, identity: bytes, operation: Work) -> str | None:
@@ -151,7 +151,7 @@ class Scope:
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
         key.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
         key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
-        self._on_loop(partial(self._note_key, key))
+        self._lifecycle.call_on_loop(self._note_key, key)
         return key.identity.name.text
 
     def _note_key(self, key: JobOperation) -> None:
@@ -171,12 +171,6 @@ class Scope:
         # from that name, so later attempts must reuse it even if the job's code has changed.
         if self._recorder.announce():
             self._journal.flush_soon(0.0)
-
-    def _on_loop(self, call: Callable[[], object]) -> None:
-        if asyncio._get_running_loop() is self._lifecycle.loop:
-            call()
-        else:
-            self._lifecycle.loop.call_soon_threadsafe(call)
 
     def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()
@@ -224,21 +218,20 @@ class Scope:
         task.operations += 1
         self._clock.has_operations = True
         operation.identity = self._calls.identify(operation.call, task)
-        if operation.step is not None:
-            operation.step.remember_arguments(self.objects.is_in_use)
         return self._run(operation)
 
     async def _run(self, operation: Work) -> Any:
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
-        self._begin(operation)
+        self._driver.begin(operation)
         task = self._current_task()
         task.awaited_operations += 1
         try:
             if operation.step is not None:
                 operation.step.fix_arguments()
             entry = await self._find(operation)
-            operation.changes = self._watch_arguments(operation)
+            if operation.arguments or self.objects.abandoned:
+                operation.changes = self._watch_arguments(operation)
             value = await self._replay(operation, entry)
             if operation.entry is None:
                 value = await self._perform(operation)
@@ -252,7 +245,7 @@ class Scope:
             if operation.changes is not None:
                 operation.changes.watch.close()
             task.awaited_operations -= 1
-            self._end(operation)
+            self._driver.end(operation)
         entry = operation.entry
         if entry is None or entry.outcome is EntryOutcome.RESULT:
             return value
@@ -263,46 +256,25 @@ class Scope:
             # This avoids a reference cycle through the traceback.
             del value
 
-    def _watch_arguments(self, operation: Work) -> StepChanges | None:
-        if not (operation.arguments or self.objects.abandoned):
-            return None
+    def _watch_arguments(self, operation: Work) -> StepChanges:
         has_id = operation.step is not None and operation.step.id is not None
-        arguments = operation.arguments or {}
-        watch = ArgumentWatch(self.objects, operation.scope_id, operation.label, arguments, may_have_clients=has_id)
-        return StepChanges(self.attempt, operation.label, watch)
+        name = operation.scope_id
+        watch = ArgumentWatch(self.objects, name, operation.label, operation.arguments, may_have_clients=has_id)
+        return StepChanges(self.attempt, watch)
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
         """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
         self._set_up()
         owner = object()
-        self._begin(owner)
+        self._driver.begin(owner)
         try:
             async with self._slot.waiting():
                 yield
         finally:
-            self._end(owner)
+            self._driver.end(owner)
         if self._journal.is_behind:
             await self._journal.flush_shielded()
-
-    def _begin(self, owner: object) -> None:
-        others = self._driver.open
-        # The first open operation takes over the scope's hold on the slot, and the last one gives it back.
-        if others or self._clock.is_closed:
-            self._slot.hold()
-        if others and isinstance(owner, JobOperation):
-            owner.is_alone = False
-        # If exactly one operation was already running, it is no longer alone.
-        if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):
-            first.is_alone = False
-        self._driver.open[owner] = None
-        self._lifecycle.track(owner)
-
-    def _end(self, owner: object) -> None:
-        del self._driver.open[owner]
-        self._lifecycle.untrack(owner)
-        if self._driver.open or self._clock.is_closed:
-            self._slot.release()
 
     async def _find(self, operation: Work) -> Entry | None:
         """Complete the operation's identity, and return the history entry that has its outcome, or None."""
@@ -310,22 +282,24 @@ class Scope:
             # The operation could match several recorded calls. Wait until ``Driver`` has chosen one, or none.
             self._driver.hold(operation)
             await self._driver.park(operation)
-        operation.identity, entry, operation.opened, late, misdelivered = self._calls.find(operation.identity)
+        operation.identity, entry = self._calls.find(operation.identity)
+        operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+        if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
+            operation.is_counted = True
+            if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:
+                operation.late_result = entry.data
+            return None
+        misdelivered = self._calls.find_misdelivered(operation.identity, entry)
         if misdelivered is not None:
             # Store the mark first, so that the next attempt does not give the entry to the wrong call again.
             self._journal.add(self._journal.put(misdelivered))
             await self._journal.flush_shielded()
-            reason = (
+            self._lifecycle.block(
                 f"the replay gave the recorded outcome of the step {operation.label} to an earlier call with other "
                 "arguments, which it took for a new random id or a changed prompt. The calls come in another order "
                 "than before: record the model's replies, or unblock the job to give each call its own outcome"
             )
-            self._lifecycle.block(encodable(reason))
             raise asyncio.CancelledError
-        if late is not None:
-            operation.is_counted = True
-            if late.origin.arguments == operation.identity.origin.arguments and not late.changes:
-                operation.late_result = late.data
         if entry is not None and is_running_sleep(entry, self.attempt.runtime.wall_ms()):
             operation.opened = entry
             return None
@@ -359,11 +333,11 @@ class Scope:
         """
         if self.attempt.may_diverge or self._lifecycle.is_over:
             return
-        reason = encodable(
+        reason = (
             f"the replay needs {missing}, which could not be recorded for {describe(operation.kind, operation.label)}. "
             "Catch that error inside its step, or unblock the job to run the failed step again"
         )
-        self._on_loop(partial(self._lifecycle.block, reason))
+        self._lifecycle.call_on_loop(self._lifecycle.block, reason)
 
     async def _perform(self, operation: Work) -> Any:
         """Run an operation, and wait until its outcome is stored. Returns its result or its error."""
@@ -395,7 +369,7 @@ class Scope:
         if changes is not None:
             changes.finish(len(data))
         operation.entry = self._recorder.entry(operation, outcome, data)
-        self._driver.finished.append(operation)
+        self._driver.finished.append((operation, operation.entry))
         await self._driver.park(operation)
         updated = None if changes is None else changes.update(operation.entry)
         if updated is not None:

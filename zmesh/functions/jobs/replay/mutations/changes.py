@@ -17,6 +17,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import ChainMap, deque
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -134,7 +135,7 @@ class ArgumentWatch:
     """Detects and records changes to the arguments of one step, and reapplies the changes in a replay."""
 
     def __init__(
-        self, objects: WatchedObjects, name: str, label: str, arguments: dict[Any, Any], *, may_have_clients: bool
+        self, objects: WatchedObjects, name: str, label: str, arguments: Mapping[Any, Any], *, may_have_clients: bool
     ) -> None:
         self.has_started = False
         self.has_finished = False
@@ -143,7 +144,7 @@ class ArgumentWatch:
         self.is_entangled = False
         self._objects = objects
         self._name = name
-        self._label = label
+        self.label = label
         self._may_have_clients = may_have_clients
         self._paths: dict[Baseline, ObjectPath] = {}
         # These objects were passed to earlier steps that the job no longer waits for. The threads of those steps may
@@ -352,7 +353,7 @@ class ArgumentWatch:
             except EDIT_ERRORS as error:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
-                logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
+                logger.warning("a replay omits a change to an argument of the step %s: %s", self.label, error)
         # This call is needed only for its side effect. It refreshes the cached snapshots, which ``advance`` reads next.
         self._patches(self._changed())
 

@@ -14,11 +14,10 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 class StepChanges:
     """Encodes one operation's changes to arguments, and restores them. It blocks the job if it cannot."""
 
-    def __init__(self, attempt: AttemptContext, label: str, watch: ArgumentWatch) -> None:
+    def __init__(self, attempt: AttemptContext, watch: ArgumentWatch) -> None:
         self.watch = watch
         self.data = b""
         self._attempt = attempt
-        self._label = label
 
     def _room(self, outcome_bytes: int) -> int:
         """Return how many bytes the changes may have. Half of ``MAX_DATA_BYTES`` is reserved for results."""
@@ -47,7 +46,7 @@ class StepChanges:
             self.watch.restore(entry.changes)
         except Unrestorable as error:
             self._attempt.block_unless_unblocked(
-                f"the replay cannot restore the changes that the step {self._label} has made to its arguments: "
+                f"the replay cannot restore the changes that the step {self.watch.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
         # Keep concurrent steps from recording the same argument changes again. Skip this if the step failed: a retry
@@ -59,7 +58,7 @@ class StepChanges:
         """Restore the changes of an interrupted try, which ``opened`` records, before the step runs."""
         if self.watch.is_entangled:
             self._attempt.block_unless_unblocked(
-                f"the step {self._label} has to run again, but it shares an argument with a concurrent step, and "
+                f"the step {self.watch.label} has to run again, but it shares an argument with a concurrent step, and "
                 "may already have changed it. Give each step its own object, or unblock the job to run the step anyway"
             )
         self.restore(opened)
