@@ -26,5 +26,5 @@ async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
     """
     current = current_scope()
     if call.kind == "job" and current is not None:
-        current.scope.attempt.restart_after_each_turn(partial(current.execution.hand_over, 0, waits_for_threads=False))
+        current.scope.attempt.restart = partial(current.execution.hand_over, 0, waits_for_threads=False)
     yield

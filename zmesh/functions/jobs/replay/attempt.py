@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, insort
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 
 from zmesh.base.process.tasks import Tasks
@@ -74,10 +74,8 @@ class AttemptContext:
         self.question_lock = asyncio.Lock()
         # This event wakes a waiting ``context.input`` call, so that it checks for an answer.
         self.answer_wakeup = asyncio.Event()
-        # ``_wakeups_ms`` maps each wakeup time to the number of sleeps that end then. ``_wakeup_heap`` finds the
-        # earliest time, and may contain stale entries.
-        self._wakeups_ms: dict[int, int] = {}
-        self._wakeup_heap: list[int] = []
+        # This sorted list has the end time of each sleep.
+        self._wakeups_ms: list[int] = []
         self._obstacles: dict[object, str] = {}
 
     def close(self) -> None:
@@ -85,9 +83,6 @@ class AttemptContext:
         self.slot.close()
         self.claim.close()
         self.journal.close()
-
-    def restart_after_each_turn(self, restart: Callable[[], Coroutine[None, None, None]]) -> None:
-        self.restart = restart
 
     def block_unless_unblocked(self, reason: str) -> None:
         """Block the job and raise ``CancelledError``, unless an operator has let this attempt diverge."""
@@ -101,18 +96,12 @@ class AttemptContext:
     @contextmanager
     def waking_at(self, wall_ms: int) -> Iterator[None]:
         """Show ``wall_ms`` as a wakeup time in the job's status, until the ``with`` block ends."""
-        self._wakeups_ms[wall_ms] = self._wakeups_ms.get(wall_ms, 0) + 1
-        heappush(self._wakeup_heap, wall_ms)
+        insort(self._wakeups_ms, wall_ms)
         self.journal.flush_soon()
         try:
             yield
         finally:
-            self._wakeups_ms[wall_ms] -= 1
-            if not self._wakeups_ms[wall_ms]:
-                del self._wakeups_ms[wall_ms]
-            if len(self._wakeup_heap) > 2 * len(self._wakeups_ms):
-                self._wakeup_heap = list(self._wakeups_ms)
-                heapify(self._wakeup_heap)
+            del self._wakeups_ms[bisect_left(self._wakeups_ms, wall_ms)]
             self.journal.flush_soon()
 
     def set_obstacle(self, owner: object, reason: str) -> None:
@@ -127,12 +116,6 @@ class AttemptContext:
         self.journal.flush_soon()
 
     def _refresh_status(self) -> None:
-        heap = self._wakeup_heap
-        while heap and heap[0] not in self._wakeups_ms:
-            heappop(heap)
-        wakes_ms = heap[0] if heap else 0
-        is_suspended = not self.slot.is_needed
+        wakes_ms = self._wakeups_ms[0] if self._wakeups_ms else 0
         obstacle = next(iter(self._obstacles.values()), "")
-        record = self.claim.record
-        if (record.is_suspended, record.wakes_ms, record.obstacle) != (is_suspended, wakes_ms, obstacle):
-            self.claim.update(is_suspended=is_suspended, wakes_ms=wakes_ms, obstacle=obstacle)
+        self.claim.update(is_suspended=not self.slot.is_needed, wakes_ms=wakes_ms, obstacle=obstacle)

@@ -68,7 +68,7 @@ class Claim:
         self._writer = ChunkWriter(store.strong, wrap_reference)
         self._stalled_writes = stalled_writes
         self._lifecycle = lifecycle
-        self._on_cancel: Callable[[], None] | None = on_cancel
+        self._on_cancel = on_cancel
         self._open_key = store.keys.open + job_id
         self._status_key = store.keys.status + job_id
         self._stored_record = record
@@ -100,12 +100,11 @@ class Claim:
         self.revision = max(self.revision, revision)
         if not self.is_cancelled:
             self.is_cancelled = True
-            if self._on_cancel is not None:
-                self._on_cancel()
+            self._on_cancel()
 
     def close(self) -> None:
         """Stop calling ``on_cancel``. Call this when the job's function has ended."""
-        self._on_cancel = None
+        self._on_cancel = lambda: None
 
     def note_lost(self) -> None:
         self.is_settled = True

@@ -141,7 +141,7 @@ class Driver:
         """
         known = entry or operation.opened
         if known is not None:
-            self.note_begin(known)
+            self._note_begin(known)
         if entry is not None:
             self._match(operation, entry)
         else:
@@ -151,6 +151,19 @@ class Driver:
                 return
             self.hold(operation)
         await self.park(operation)
+
+    def replay_key(self, key: JobOperation) -> None:
+        """Replay a request for an idempotency key, or record a new one. The caller waits for neither."""
+        self._recorder.announce_soon()
+        known = self._history.opened.get(key.identity.of_try)
+        if known is not None:
+            self._note_begin(known)
+            self.consume(known)
+            self.wake()
+        elif not (key.is_alone or self._lifecycle.is_over):
+            key.began = self._recorder.position()
+            self._recorder.note_open(key, b"")
+            self._journal.add_barrier()
 
     def _match(self, operation: JobOperation, entry: Entry) -> None:
         operation.entry = entry
@@ -213,7 +226,7 @@ class Driver:
         self._clock.has_waiting_operations = bool(self._matched or self._held)
         return True
 
-    def note_begin(self, entry: Entry) -> None:
+    def _note_begin(self, entry: Entry) -> None:
         """Note that the job's code has started the operation that ``entry`` records."""
         self._begun.add(entry.of_try)
         self._clock.note_begin(entry.began[1])

@@ -63,13 +63,13 @@ class JobJournal:
         """``refresh_status`` is called before each flush, to update the job's status in ``claim.record``."""
         self.prefix = prefix
         self.legacy = LegacyResults()
+        self.steps = 0
         self.data_bytes = 0
         # This maps each of the job's store keys to the step stored there, oldest first. Keys of other data map to None.
         self.keys: dict[str, JobStep | None] = {}
         self._claim = claim
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
-        self._steps = 0
         # These are the encoded default values of the job's arguments (``JOB_DEFAULTS``), without ``FORMAT_6_GUARD``.
         self._defaults = b""
         self._is_format_6 = False
@@ -78,8 +78,7 @@ class JobJournal:
         # recorded the entry, and the inner key is ``Entry.key``.
         self._entries: dict[str, dict[str, Entry]] = {}
         self._groups: deque[Group] = deque()
-        # ``_added`` counts the groups of writes that were queued, and ``_written`` those that reached the store.
-        self._added = 0
+        # This counts the groups of writes that have reached the store, and so have left ``_groups``.
         self._written = 0
         # The job must not start its next operation until ``_written`` reaches this number (see ``add_barrier``).
         self._barrier = 0
@@ -114,7 +113,7 @@ class JobJournal:
             if entry.is_listed:
                 self.keys[stored.key] = entry.step
                 self._timeline.add(stored.key, entry.step, len(stored.value))
-                self._steps += 1
+                self.steps += 1
         self._defaults = others.pop(JOB_DEFAULTS, b"")
         if self._defaults.startswith(FORMAT_6_GUARD):
             self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
@@ -132,7 +131,7 @@ class JobJournal:
 
     @property
     def has_entries(self) -> bool:
-        return bool(self._steps or self._entries)
+        return bool(self.steps or self._entries)
 
     def entries_of(self, scope: str) -> Collection[Entry]:
         return self._entries.get(scope, {}).values()
@@ -153,33 +152,28 @@ class JobJournal:
 
     def check_room(self, size: int, *, is_new_step: bool) -> None:
         """Raise ``MessageTooLarge`` if ``size`` more bytes, or a new step, would exceed the history's limits."""
-        if (is_new_step and self._steps >= MAX_STEPS) or self.data_bytes + size > MAX_DATA_BYTES:
+        if (is_new_step and self.steps >= MAX_STEPS) or self.data_bytes + size > MAX_DATA_BYTES:
             raise MessageTooLarge(
                 f"a job can record at most {MAX_STEPS:,} steps and {MAX_DATA_BYTES:,} bytes in total: spawn another "
                 "job for the remaining work"
             )
 
-    def count_step(self, change: int = 1) -> None:
-        self._steps += change
-
     def put(self, entry: Entry) -> Put:
         """Add an entry to the job's history. Returns a ``Put``, which the caller must pass to ``add``."""
-        name = entry.key
-        value = encode_entry(entry)
-        self.keys[self.prefix + name] = entry.step if entry.is_listed else None
-        self.data_bytes += len(value)
+        write = self.put_value(entry.key, encode_entry(entry))
+        self.keys[write.key] = entry.step if entry.is_listed else None
         if entry.scope:
-            self._entries.setdefault(entry.scope, {})[name] = entry
+            self._entries.setdefault(entry.scope, {})[entry.key] = entry
         if needs_format_5(entry):
             self._claim.require_format_5()
-        if needs_format_6(entry) or needs_chunks(value):
+        if needs_format_6(entry) or needs_chunks(write.value):
             self.require_format_6()
         record = self._claim.record
         if record.crashes and entry.outcome is not EntryOutcome.OPEN:
             self._claim.update(crashes=0)
         if self.data_bytes - record.data_bytes > DATA_BYTES_TOLERANCE:
             self._claim.update(data_bytes=self.data_bytes)
-        return Put(self.prefix + name, value)
+        return write
 
     def require_format_6(self) -> None:
         """Keep older workers from running the job. Call this before storing data that needs storage format 6."""
@@ -201,20 +195,19 @@ class JobJournal:
         """Queue writes that belong in one transaction."""
         group = Group(writes, is_outcome=is_outcome and not self._claim.is_cancelled)
         self._groups.append(group)
-        self._added += 1
         return group
 
     def add_barrier(self, *writes: Write) -> None:
         """Queue writes that must reach the store before the job starts its next operation, such as a step."""
         self.add(*writes)
-        self._barrier = self._added
+        self._barrier = self._written + len(self._groups)
         self.flush_soon(0.0)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
     @property
     def is_flushed(self) -> bool:
-        return self._written == self._added and not self._lock.locked()
+        return not (self._groups or self._lock.locked())
 
     @property
     def is_behind(self) -> bool:
@@ -226,7 +219,7 @@ class JobJournal:
 
     async def flush(self) -> None:
         """Store all queued writes and the job's status. Use ``flush_shielded`` if the job may cancel this task."""
-        added = self._added
+        added = self._written + len(self._groups)
         async with self._lock:
             self._refresh_status()
             if self._written >= added:

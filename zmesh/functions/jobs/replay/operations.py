@@ -9,12 +9,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from math import inf
 from typing import Any, Final, TypeGuard
 
 import msgspec
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.process.tasks import sliding_timeout
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
@@ -52,11 +54,17 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Fetch = Callable[[float | None], Awaitable[bytes]]
 
 
-async def sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
-    now_ms = attempt.runtime.wall_ms
-    with attempt.waking_at(wall_ms):
-        while (left_ms := wall_ms - now_ms()) > 0:  # noqa: ASYNC110  # the wall clock has no event
-            await asyncio.sleep(min(left_ms / 1000, CLOCK_CHECK_S))
+def _pause_until_s(attempt: AttemptContext, wall_ms: int) -> float:
+    return min((wall_ms - attempt.runtime.wall_ms()) / 1000, CLOCK_CHECK_S)
+
+
+async def _sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
+    """Sleep without the job's concurrency slot, unless the time has already come."""
+    if wall_ms > attempt.runtime.wall_ms():
+        async with attempt.slot.waiting():
+            with attempt.waking_at(wall_ms):
+                while (pause_s := _pause_until_s(attempt, wall_ms)) > 0:  # noqa: ASYNC110  # the clock has no event
+                    await asyncio.sleep(pause_s)
 
 
 @contextmanager
@@ -177,9 +185,7 @@ class StepOperation(Work):
             failures, retry_at_ms = msgspec.msgpack.decode(self.opened.data, type=tuple[int, int])
         with closing(Outage(attempt, f"the step {self.label}")) as outage:
             while True:
-                if retry_at_ms > attempt.runtime.wall_ms():
-                    async with attempt.slot.waiting():
-                        await sleep_until(attempt, retry_at_ms)
+                await _sleep_until(attempt, retry_at_ms)
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
                 checkpoint = self.step.checkpoint()
@@ -248,9 +254,7 @@ class SleepOperation(Work):
             await attempt.journal.flush_shielded()
         else:
             self.ended_ms = msgspec.msgpack.decode(self.opened.data, type=int)
-        if self.ended_ms > attempt.runtime.wall_ms():
-            async with attempt.slot.waiting():
-                await sleep_until(attempt, self.ended_ms)
+        await _sleep_until(attempt, self.ended_ms)
         return _encode(self.ended_ms), None
 
     async def restore(self, data: bytes) -> None:
@@ -282,27 +286,27 @@ class InputOperation(Work):
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         question = self._question
-        question_id = question.id or self.identity.alias
-        key = f"{attempt.journal.prefix}{JOB_ANSWER}{question_id}"
+        self._id = question.id or self.identity.alias
+        self._key = f"{attempt.journal.prefix}{JOB_ANSWER}{self._id}"
         deadline_ms = self._deadline_ms(scope)
         if question.id is not None or deadline_ms is not None:
             attempt.claim.require_format_5()
         # If ``context.input`` was called with an id, keep the answer in the store, so that a duplicate answer is
         # refused. Otherwise, delete the answer after use.
         if question.id is None:
-            self.writes = (Delete(key),)
+            self.writes = (Delete(self._key),)
         async with attempt.slot.waiting():
             # An answer may already be stored: someone may have sent it in advance, or between two attempts of the job.
             # Accept a stored answer even if the deadline has now passed.
             if question.id is not None or self.opened is not None:
-                answer = await self._read_answer(attempt, key, question_id)
+                answer = await self._read_answer(attempt)
                 if answer is not None:
-                    if attempt.claim.record.question_id == question_id:
+                    if attempt.claim.record.question_id == self._id:
                         attempt.clear_question()
                     return answer
             if deadline_ms is None:
-                return await self._ask(attempt, key, question_id)
-            return await self._ask_until(attempt, key, question_id, deadline_ms)
+                return await self._ask(attempt)
+            return await self._ask_until(attempt, deadline_ms)
 
     async def restore(self, data: bytes) -> Any:
         try:
@@ -319,43 +323,33 @@ class InputOperation(Work):
         scope.note_open(self, _encode(deadline_ms))
         return deadline_ms
 
-    async def _ask_until(
-        self, attempt: AttemptContext, key: str, question_id: str, deadline_ms: int
-    ) -> tuple[bytes, Any]:
-        async def expire() -> None:
-            await sleep_until(attempt, deadline_ms)
-            if not timeout.expired():
-                timeout.reschedule(attempt.lifecycle.loop.time())
-
+    async def _ask_until(self, attempt: AttemptContext, deadline_ms: int) -> tuple[bytes, Any]:
         try:
-            async with asyncio.timeout(None) as timeout:
-                timer = attempt.lifecycle.spawn(expire, "job question deadline")
-                try:
-                    return await self._ask(attempt, key, question_id)
-                finally:
-                    timer.cancel()
+            with attempt.waking_at(deadline_ms):
+                async with sliding_timeout(partial(_pause_until_s, attempt, deadline_ms)):
+                    return await self._ask(attempt)
         except TimeoutError:
             # ``_ask`` has removed the question from the job's status. Save that change, so that no more answers are
             # accepted. Then check whether an answer arrived at the last moment.
             await attempt.journal.flush_shielded()
-            answer = await self._read_answer(attempt, key, question_id)
+            answer = await self._read_answer(attempt)
             if answer is not None:
                 return answer
             text = f"nobody answered {self._question.text!r:.100} within {self._question.timeout_s:g} s"
             raise TimeoutError(text) from None
 
-    async def _ask(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any]:
+    async def _ask(self, attempt: AttemptContext) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
             # If the job was restarted while it waited for this input, its status already has this ``question_id``.
-            if claim.record.question_id != question_id:
-                claim.update(question_id=question_id, complaint="", question_number=claim.record.question_number + 1)
+            if claim.record.question_id != self._id:
+                claim.update(question_id=self._id, complaint="", question_number=claim.record.question_number + 1)
             claim.update(question=encodable(self._question.text), schema=self._question.schema)
             try:
                 await attempt.journal.flush_shielded()
                 while True:
                     attempt.answer_wakeup.clear()
-                    answer = await self._read_answer(attempt, key, question_id)
+                    answer = await self._read_answer(attempt)
                     if answer is not None:
                         return answer
                     await attempt.answer_wakeup.wait()
@@ -364,7 +358,7 @@ class InputOperation(Work):
                     attempt.clear_question()
                     attempt.journal.flush_soon()
 
-    async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
+    async def _read_answer(self, attempt: AttemptContext) -> tuple[bytes, Any] | None:
         """Return the stored answer as an (encoded, decoded) pair, or None if the answer is missing or invalid.
 
         If the job is currently asking this question, an invalid answer is deleted. The job's status then shows the
@@ -372,7 +366,7 @@ class InputOperation(Work):
         """
         claim = attempt.claim
         strong = attempt.context.store.strong
-        stored = await claim.stop_on_error(retry_until_available(strong.value, key, STORE_TIMEOUT_S))
+        stored = await claim.stop_on_error(retry_until_available(strong.value, self._key, STORE_TIMEOUT_S))
         if stored is None:
             return None
         if claim.record.starts > 1:
@@ -386,9 +380,9 @@ class InputOperation(Work):
             return stored.value, self._decode(stored.value)
         except Mismatch as error:
             complaint = encodable(str(error)[:MAX_TEXT_CHARS])
-        if claim.record.question_id == question_id:
+        if claim.record.question_id == self._id:
             claim.update(complaint=complaint, question_number=claim.record.question_number + 1)
-            attempt.journal.add(Delete(key))
+            attempt.journal.add(Delete(self._key))
             await attempt.journal.flush_shielded()
         return None
 

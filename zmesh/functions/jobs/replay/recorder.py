@@ -169,7 +169,7 @@ class Recorder:
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 
     def put(self, entry: Entry) -> Write:
-        self.announce()
+        self._announce()
         self.note_wakeups()
         self.has_entries = True
         return self._journal.put(entry)
@@ -189,7 +189,13 @@ class Recorder:
         )
         return True
 
-    def announce(self) -> bool:
+    def announce_soon(self) -> None:
+        # If this scope belongs to a step, store the step's name in the job's history now. Idempotency keys are derived
+        # from that name, so later attempts must reuse it even if the job's code has changed.
+        if self._announce():
+            self._journal.flush_soon(0.0)
+
+    def _announce(self) -> bool:
         """Record this step's start, at most once, in the enclosing job or step. Returns whether an entry was added."""
         if self._parent is None or self._step is None or self._step.opened is not None or self.clock.is_closed:
             return False
@@ -219,14 +225,14 @@ class Recorder:
         """Count the operation toward ``MAX_STEPS`` before it runs. Raises ``MessageTooLarge`` at the limit."""
         if operation.kind in LISTED and not operation.is_counted:
             self._journal.check_room(0, is_new_step=True)
-            self._journal.count_step()
+            self._journal.steps += 1
             operation.is_counted = True
 
     def discard(self, operation: JobOperation) -> None:
         """Supersede the output of an operation that has no result, and stop counting the operation."""
         self._attempt.output.supersede_step(operation.scope_id)
         if operation.is_counted and not (operation.opened and operation.opened.is_listed):
-            self._journal.count_step(-1)
+            self._journal.steps -= 1
             operation.is_counted = False
 
     def note_abandoned(self, operation: JobOperation, position: Position) -> None:

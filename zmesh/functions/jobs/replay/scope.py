@@ -126,7 +126,7 @@ class Scope:
         The id is not recorded, so a replay must make those calls in the same order.
         """
         self._set_up()
-        self._lifecycle.call_on_loop(self._announce)
+        self._lifecycle.call_on_loop(self._recorder.announce_soon)
         return self._calls.names.take(identity).text
 
     def child_id(self, identity: bytes, operation: Work) -> str | None:
@@ -151,26 +151,8 @@ class Scope:
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
         key.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
         key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
-        self._lifecycle.call_on_loop(self._note_key, key)
+        self._lifecycle.call_on_loop(self._driver.replay_key, key)
         return key.identity.name.text
-
-    def _note_key(self, key: JobOperation) -> None:
-        self._announce()
-        known = self._recorder.history.opened.get(key.identity.of_try)
-        if known is not None:
-            self._driver.note_begin(known)
-            self._driver.consume(known)
-            self._driver.wake()
-        elif not (key.is_alone or self._lifecycle.is_over):
-            key.began = self._recorder.position()
-            self._recorder.note_open(key, b"")
-            self._journal.add_barrier()
-
-    def _announce(self) -> None:
-        # If this scope belongs to a step, store the step's name in the job's history now. Idempotency keys are derived
-        # from that name, so later attempts must reuse it even if the job's code has changed.
-        if self._recorder.announce():
-            self._journal.flush_soon(0.0)
 
     def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()

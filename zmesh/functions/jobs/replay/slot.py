@@ -29,7 +29,7 @@ class JobSlot:
         self.is_draining = False
         self._slots = slots
         self._lifecycle = lifecycle
-        self._on_idle: Callable[[], None] | None = on_idle
+        self._on_idle = on_idle
         self._holders = 0
         self._threads = 0
         self._waiting_threads = 0
@@ -71,15 +71,14 @@ class JobSlot:
         """Release the slot as soon as all of the job's threads have ended."""
         self._is_closed = True
         self._leave_if_idle()
-        self._on_idle = None
+        self._on_idle = lambda: None
 
     def _leave_if_idle(self) -> None:
         if self.has_slot and not self.is_needed:
             self.has_slot = False
             self._slots.leave()
             self._changed.set()
-            if self._on_idle is not None:
-                self._on_idle()
+            self._on_idle()
 
     async def acquire(self) -> None:
         """Wait until the job has a slot. Call ``hold`` first."""
