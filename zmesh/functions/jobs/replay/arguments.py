@@ -16,14 +16,13 @@ import msgspec
 from zmesh.errors import InvalidArguments
 from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
 from zmesh.functions.signatures import Signature
+from zmesh.functions.values.recording.contents import SCALARS
 from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
 # A job's ``FilledDefaults`` are stored under the key "~job/FUNCTION/data/JOB_UID/defaults".
 JOB_DEFAULTS: Final = "defaults"
-# Values of these types have no fields that decoding could fill with defaults.
-SCALARS: Final = (str, bytes, int, float, bool, type(None))
 
 
 class FilledDefaults(msgspec.Struct, array_like=True):
@@ -96,6 +95,7 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
     completed = []
     for name, value in values.items():
         if name in sent:
+            # Scalars have no fields that decoding could fill with defaults.
             if type(value) not in SCALARS and bytes(sent[name]) != _packed(value):
                 completed.append(name)
         elif (data := _untyped(value)) is not None:
@@ -106,7 +106,8 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
     if completed:
         # Truncate large strings and bytes to save space. This loses nothing, because later attempts read these
         # arguments from ``payload``. Leaving them out would make decoding fail.
-        stubs = {name: values[name][:KIB] for name in values if name in sent and _is_large_scalar(values[name])}
+        texts = {name: value for name, value in values.items() if name in sent and type(value) in (str, bytes)}
+        stubs = {name: text[:KIB] for name, text in texts.items() if len(text) > VALUE_BYTES}
         with suppress(Mismatch, InvalidArguments, TypeError):
             # Pass copies, because ``record_arguments`` skips any value that is the same object as its default.
             whole = signature.record_arguments(values | stubs | {name: copy(values[name]) for name in completed})
@@ -114,10 +115,6 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
             completion.whole = whole
             completion.completed = completed
     return completion
-
-
-def _is_large_scalar(value: Any) -> bool:
-    return type(value) in (str, bytes) and len(value) > VALUE_BYTES
 
 
 def _untyped(value: object) -> bytes | None:

@@ -33,16 +33,16 @@ ClassName = tuple[str, str]
 
 def find_class(name: ClassName, function: object) -> type[Exception] | None:
     """Return the exception class with this name, or None. ``function`` is the step that raised the exception."""
-    module, qualified_name = name
     if not is_local(name):
-        if _find_loaded(name) is None:
-            _rerun_imports(function, module.partition(".")[0])
-        return _find_loaded(name) or _find_unique_by_name(name)
+        if not _is_error_class(loaded_object(*name)):
+            _rerun_imports(function, name[0].partition(".")[0])
+        found = loaded_object(*name)
+        return found if _is_error_class(found) else _find_unique_by_name(name)
     # The class is defined inside a function, so each call of that function creates a new class. Search the step's
     # closures for the class that this job uses.
     for each in _reachable_functions(function):
         for value in _closure_of(each):
-            if _is_error_class(value) and (value.__module__, value.__qualname__) == (module, qualified_name):
+            if _is_error_class(value) and (value.__module__, value.__qualname__) == name:
                 return value  # type: ignore[no-any-return]  # it was just checked
     return None if is_private_to(name, function) else _find_unique_by_name(name)
 
@@ -73,18 +73,18 @@ def _is_error_class(value: object) -> bool:
     return issubclass(type(value), type) and issubclass(value, Exception)  # type: ignore[arg-type]  # it is a class
 
 
-def _find_loaded(name: ClassName) -> type[Exception] | None:
-    module, qualified_name = name
+def loaded_object(module: str, qualified_name: str) -> Any:
+    """Return the object with this name in a loaded module, or None."""
     found: Any = sys.modules.get(module)
     for part in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(part)
-    return found if _is_error_class(found) else None
+    return found
 
 
 def _find_unique_by_name(name: ClassName) -> type[Exception] | None:
     """Search all loaded exception classes for the name. Returns None unless exactly one matches.
 
-    Unlike ``_find_loaded``, this finds classes that are not module attributes, and classes that have moved.
+    Unlike ``loaded_object``, this finds classes that are not module attributes, and classes that have moved.
     """
     module, qualified_name = name
     classes = [Exception]

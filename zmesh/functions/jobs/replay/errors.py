@@ -212,7 +212,7 @@ def _part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE
     if isinstance(value, Exception) and depth:
         return RecordedPart(error=_recorded(value, depth - 1))
     with suppress(Mismatch):
-        snapshot = _snapshots(hint).write(value)
+        snapshot = snapshots_of(hint).write(value)
         if len(snapshot) <= max_bytes:
             return RecordedPart(snapshot)
     with suppress(Exception):  # The value's methods may raise anything.
@@ -228,7 +228,7 @@ def _part_of(placeholder: Placeholder) -> RecordedPart:
     return part
 
 
-def _snapshots(hint: Any) -> Snapshots:
+def snapshots_of(hint: Any) -> Snapshots:
     """Return a serializer for values with the type annotation ``hint``.
 
     The annotation lets the serializer find classes that are defined inside a function.
@@ -329,7 +329,7 @@ class _Rebuilder:
             if part.error is not None:
                 return self._exception(part.error)
             if part.snapshot is not None:
-                return _snapshots(hint).read(part.snapshot)
+                return snapshots_of(hint).read(part.snapshot)
         return Placeholder(part, partial(self._use, what))
 
     def _use(self, what: str) -> NoReturn:

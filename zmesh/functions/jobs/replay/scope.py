@@ -342,7 +342,7 @@ class Scope:
             if self._journal.is_behind:
                 await self._journal.flush_shielded()
             if changes is not None:
-                changes.watch.start()
+                changes.watch.has_started = True
             outcome, data, value = await self._outcome_of(operation)
         finally:
             self._driver.running -= 1

@@ -153,7 +153,6 @@ class ArgumentWatch:
         self._present: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
-        self._is_kept = False
         each_argument = [TrackedArgument(value) for value in arguments.values()]
         tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
         # A change to one of these objects is not restored, because it probably comes with untracked ones.
@@ -213,9 +212,6 @@ class ArgumentWatch:
     def _known(self) -> KnownObjects:
         return KnownObjects({path: baseline for baseline, path in self._paths.items()})
 
-    def start(self) -> None:
-        self.has_started = True
-
     def keep_watching(self) -> None:
         """Keep watching the arguments after the job has stopped waiting for this step.
 
@@ -223,14 +219,13 @@ class ArgumentWatch:
         """
         abandoned = self._objects.abandoned
         if len(self._paths) > len(self._inherited):
-            self._is_kept = True
             abandoned.append(self)
         if len(abandoned) > MAX_ABANDONED:
             abandoned.popleft()._leave()
 
     def close(self) -> None:
         self.has_finished = False
-        if not self._is_kept:
+        if self not in self._objects.abandoned:
             self._leave()
 
     def _leave(self) -> None:

@@ -6,17 +6,17 @@ again. An object that was already in the arguments is stored as a reference, so 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import copy
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
-from zmesh.base.lazy import load_small
 from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.jobs.replay.classes import loaded_object
+from zmesh.functions.jobs.replay.errors import snapshots_of
 from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline
 from zmesh.functions.values.graph import Record
 from zmesh.functions.values.recording.contents import (
@@ -29,9 +29,6 @@ from zmesh.functions.values.recording.contents import (
     token_of,
 )
 
-if TYPE_CHECKING:
-    from zmesh.functions.values.recording.snapshots import Snapshots
-
 EDIT_ERRORS: Final = (Mismatch, TypeError, ValueError, LookupError, AttributeError, RecursionError)
 # If a step appends text to a string of at least this length, only the appended text is stored.
 MIN_PREFIX_CHARS: Final = 64
@@ -40,13 +37,7 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
 Known = Mapping[ObjectPath, Baseline]
-
-
-@cache
-def _snapshots() -> Snapshots:
-    module = load_small("zmesh.functions.values.recording.snapshots")
-    snapshots: Snapshots = module.Snapshots(reader_of(Any).type, is_exact=True)
-    return snapshots
+_snapshots: Final = cache(snapshots_of)
 
 
 def _find_class(module: str, qualified_name: str, known: Known) -> Any:
@@ -54,9 +45,7 @@ def _find_class(module: str, qualified_name: str, known: Known) -> Any:
 
     Look in ``module`` first, and then among the types of the objects in ``known``.
     """
-    found: Any = sys.modules.get(module)
-    for name in qualified_name.split("."):
-        found = getattr(found, "__dict__", {}).get(name)
+    found = loaded_object(module, qualified_name)
     if found is None:
         classes = (type(each.value) for each in known.values())
         found = next((cls for cls in classes if cls.__qualname__ == qualified_name), None)
@@ -116,7 +105,7 @@ class EditWriter:
         if cls is tuple:
             return ["tuple", *map(self._form, value)]
         if kind_of(value) is ObjectKind.IMMUTABLE:
-            return ["value", None, _snapshots().write(value)]
+            return ["value", None, _snapshots(Any).write(value)]
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
         return self._new_form(value, self._paths.get(id(replaced)) if type(replaced) is cls else None)
@@ -125,7 +114,7 @@ class EditWriter:
         cls = type(value)
         number = self._numbers.setdefault(id(value), len(self._numbers))
         if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
-            return ["value", number, _snapshots().write(value)]
+            return ["value", number, _snapshots(Any).write(value)]
         # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
         # [*state.items, item]`` stores only ``item``.
         if replaced is not None and (before := self._known[replaced].load()) is not UNKNOWN:
@@ -194,7 +183,7 @@ class EditReader:
         A container is stored before its items are decoded, because an item may refer back to the container.
         """
         if name == "value":
-            self._new[number] = _snapshots().read(details[0])
+            self._new[number] = _snapshots(Any).read(details[0])
             return
         before: Contents = [] if name == "list" else {}
         if name == "copy":

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final
@@ -28,25 +29,22 @@ THREAD: Final = "thread"
 CALLBACK: Final = "callback"
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Wakeup:
     """A timer or a thread that a job waits for. ``handle`` is cancelled when the job stops waiting."""
 
-    __slots__ = ("call", "delay_us", "due_us", "handle", "has_fired", "is_alone", "is_due", "source")
-
-    handle: asyncio.TimerHandle | asyncio.Future[Any]
-
-    def __init__(self, source: WakeupSource, delay_s: float, call: Callable[[], object], *, is_alone: bool) -> None:
-        self.source = source
-        self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # Cap the delay, because it may be infinite.
-        # A replay sets this to the ``ScopeClock`` time at which the timer expires.
-        self.due_us = 0
-        self.call = call
-        # This is true if the job or step waits only for this wakeup. The history then omits the wakeup, because there
-        # is no order of events to reproduce.
-        self.is_alone = is_alone
-        # This is true once the real timer has expired, or the thread has returned. The job may be woken later.
-        self.is_due = False
-        self.has_fired = False
+    source: WakeupSource
+    delay_us: int
+    call: Callable[[], object]
+    # This is true if the job or step waits only for this wakeup. The history then omits the wakeup, because there is no
+    # order of events to reproduce.
+    is_alone: bool = False
+    handle: asyncio.TimerHandle | asyncio.Future[Any] = field(init=False)
+    # A replay sets this to the ``ScopeClock`` time at which the timer expires.
+    due_us: int = 0
+    # This is true once the real timer has expired, or the thread has returned. The job may be woken later.
+    is_due: bool = False
+    has_fired: bool = False
 
     @property
     def is_pending(self) -> bool:

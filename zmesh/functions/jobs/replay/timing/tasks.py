@@ -12,15 +12,15 @@ import sys
 import zlib
 from collections.abc import Callable, Collection, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context, ContextVar, copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from types import CoroutineType, FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.functions.jobs.diagnostics.labels import LABEL_PREFIX, labelled, run_call
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
-from zmesh.functions.jobs.replay.timing.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
+from zmesh.functions.jobs.replay.timing.clock import CALLBACK, MICROSECONDS, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
@@ -118,7 +118,7 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        # The first child task inherits its parent's ``position``, by which ``best_match`` finds a call whose task path
+        # The first child task inherits its parent's ``position``, by which ``CallHistory`` finds a call whose task path
         # has changed. So ``await step()`` and ``await wait_for(step(), 5)`` match the same recorded call, even if
         # ``wait_for`` creates a task.
         if ordinal:
@@ -183,26 +183,21 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
         if self._unstarted is not None:
             JOB_TASK.set(self._unstarted)
             self._unstarted = None
-        try:
-            return self._run(self._coroutine.send, value)
-        except BaseException as error:
-            self._on_end(error)
-            raise
+        return self._resume(self._coroutine.send, value)
 
     def throw(self, *thrown: Any) -> Any:
-        try:
-            return self._run(self._coroutine.throw, *thrown)
-        except BaseException as error:
-            self._on_end(error)
-            raise
+        return self._resume(self._coroutine.throw, *thrown)
 
-    @staticmethod
-    def _on_end(error: BaseException) -> None:
-        # The error and the frame of ``send`` or ``throw`` form a reference cycle, so clear the frame's locals.
-        if not isinstance(error, StopIteration):
-            asyncio.get_running_loop().call_soon(release_locals, error)
-        if isinstance(error, SystemExit | KeyboardInterrupt):
-            raise_as_failure(error)
+    def _resume(self, method: Callable[..., Any], *args: object) -> Any:
+        try:
+            return self._run(method, *args)
+        except BaseException as error:
+            # The error and the frame of ``send`` or ``throw`` form a reference cycle, so clear the frame's locals.
+            if not isinstance(error, StopIteration):
+                asyncio.get_running_loop().call_soon(release_locals, error)
+            if isinstance(error, SystemExit | KeyboardInterrupt):
+                raise_as_failure(error)
+            raise
 
     def close(self) -> None:
         self._coroutine.close()
@@ -319,34 +314,27 @@ class LoopHooks:
     # -- wakeups -------------------------------------------------------------------------------------------------------
 
     def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
-        task = JOB_TASK.get()
-        frames = None if task is None else _asyncio_frames()
-        if task is None or frames is None:
+        frames = None if JOB_TASK.get() is None else _asyncio_frames()
+        if frames is None:
             return self._call_at(when, callback, *args, context=context)
-        return self._timer(task, frames, when - self._loop.time(), partial(callback, *args), context)
+        return self._timer(frames, when - self._loop.time(), partial(callback, *args), context)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
-        task = JOB_TASK.get()
-        frames = None if task is None else _asyncio_frames()
-        if task is None or frames is None:
+        frames = None if JOB_TASK.get() is None else _asyncio_frames()
+        if frames is None:
             return self._call_later(delay, callback, *args, context=context)
-        return self._timer(task, frames, delay, partial(callback, *args), context)
+        return self._timer(frames, delay, partial(callback, *args), context)
 
-    def _timer(
-        self,
-        task: ScopeTask,
-        frames: list[FrameType],
-        delay_s: float,
-        call: Callable[[], object],
-        context: Context | None,
-    ) -> Any:
+    def _timer(self, frames: list[FrameType], delay_s: float, call: Callable[[], object], context: Any) -> Any:
+        task = cast("ScopeTask", JOB_TASK.get())
         clock = task.tree.clock
         function = TIMER_FUNCTIONS.get(frames[-1].f_code.co_name, "timeout") if frames else CALLBACK
         is_alone = function == SLEEP and task.tree.is_sequential
         if clock.is_closed or (is_alone and not clock.is_replaying):
             return self._call_later(delay_s, call, context=context)
         in_context = partial((copy_context() if context is None else context).run, call)
-        wakeup = Wakeup(task.source(function), delay_s, in_context, is_alone=is_alone)
+        delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # Cap the delay, because it may be infinite.
+        wakeup = Wakeup(task.source(function), delay_us, in_context, is_alone=is_alone)
         wakeup.handle = self._call_later(delay_s, clock.on_due, wakeup)
         clock.add(wakeup)
         return wakeup.handle
@@ -365,7 +353,7 @@ class LoopHooks:
             return inner
         clock = task.tree.clock
         outer = _StableFuture(self._loop, task, THREAD)
-        wakeup = Wakeup(task.source(THREAD), 0.0, partial(_copy_outcome, inner, outer), is_alone=False)
+        wakeup = Wakeup(task.source(THREAD), 0, partial(_copy_outcome, inner, outer))
         wakeup.handle = outer
         clock.add(wakeup)
         inner.add_done_callback(lambda _: clock.on_due(wakeup))
