@@ -91,7 +91,8 @@ def _find_unique_by_name(name: ClassName) -> type[Exception] | None:
     for kind in classes:
         classes += type.__subclasses__(kind)
     short_name = qualified_name.rpartition(".")[2]
-    candidates = {kind for kind in classes if kind.__name__ == short_name and not _is_placeholder(kind)}
+    namesakes = [kind for kind in classes if kind.__name__ == short_name]
+    candidates = {kind for kind in namesakes if not ("__zmesh_placeholder__" in vars(kind) or is_substitute(kind))}
     exact = {kind for kind in candidates if (kind.__module__, kind.__qualname__) == name}
     moved = {kind for kind in candidates if not is_local(name) and _may_have_moved(module, kind.__module__)}
     found = exact or moved
@@ -111,10 +112,6 @@ def placeholder_class(name: ClassName, bases: tuple[type[Exception], ...]) -> ty
     module, qualified_name = name
     members = {"__module__": module, "__qualname__": qualified_name, "__zmesh_placeholder__": True}
     return type(qualified_name.rpartition(".")[2], bases, members)
-
-
-def _is_placeholder(kind: type) -> bool:
-    return "__zmesh_placeholder__" in vars(kind) or is_substitute(kind)
 
 
 def _rerun_imports(function: object, package: str) -> None:

@@ -549,11 +549,8 @@ class Driver:
 
         The durations need not be equal, so a replay can continue after a deploy has changed the length of a sleep.
         """
-        if (
-            entry.step.kind != OperationKind.SLEEP
-            or entry.outcome is not EntryOutcome.RESULT
-            or entry.of_try in self._begun
-        ):
+        is_finished_sleep = entry.step.kind == OperationKind.SLEEP and entry.outcome is EntryOutcome.RESULT
+        if not is_finished_sleep or entry.of_try in self._begun:
             return False
         for operation in self._held:
             if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
@@ -597,7 +594,7 @@ class Driver:
         suspects = [operation for operation in held if self._history.required or self._has_legacy_namesake(operation)]
         is_cancelled = self._lifecycle.state is AttemptState.CANCEL_PENDING
         if is_cancelled and self.unreplayed():
-            self._lifecycle.block(_divergence(held[0] if held else None, self.unreplayed()))
+            self._lifecycle.block(_explain_divergence(held[0] if held else None, self.unreplayed()))
         elif harmless := [operation for operation in suspects if operation.kind in REPEATABLE]:
             self._release(harmless)
         elif suspects and self._attempt.may_diverge:
@@ -605,7 +602,7 @@ class Driver:
             self._history.is_unblocked = True
             self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._departure)
         elif suspects:
-            reason = _divergence(suspects[0], self.unreplayed())
+            reason = _explain_divergence(suspects[0], self.unreplayed())
             self._slot.release()
             try:
                 await self._slot.drain(STEP_GRACE_S)
@@ -750,8 +747,7 @@ class Driver:
         return bool(resumed)
 
 
-def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
-    """Return an error message that explains how the job's code has diverged from its history."""
+def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)

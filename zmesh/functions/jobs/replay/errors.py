@@ -249,8 +249,6 @@ def _validation_error_class() -> Any:
 
 
 class _Rebuilder:
-    """Rebuilds a recorded exception, including its causes and any other nested exceptions."""
-
     def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
         self._function = function
         self._on_missing = on_missing

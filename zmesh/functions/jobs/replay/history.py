@@ -34,8 +34,6 @@ Try = tuple[str, int]
 
 
 class OperationKind(enum.StrEnum):
-    """The kind of operation that a history entry records."""
-
     STEP = "step"
     INPUT = "input"
     SLEEP = "sleep"

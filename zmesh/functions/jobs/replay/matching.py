@@ -219,9 +219,8 @@ class Namesakes:
             # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
             # arguments. So those are the ones to compare.
             outcome = history.find(entry.of_try) or entry
-            self._recorded[name] = _Recorded(
-                entry.origin._replace(arguments=outcome.origin.arguments), outcome.checksums
-            )
+            origin = entry.origin._replace(arguments=outcome.origin.arguments)
+            self._recorded[name] = _Recorded(origin, outcome.checksums)
             self._recorded.setdefault(name._replace(tries=0), self._recorded[name])
         self._checksums = {recorded.checksums for recorded in self._recorded.values()}
         self._recorded_tasks = {task for task, _ in self._by_call}
@@ -285,9 +284,8 @@ class Namesakes:
             # from a new task, as with ``wait_for``, but must then have the same arguments.
             failed = retry.failed
             is_next_task = task_number > retry.tasks and origin.arguments == failed.origin.arguments
-            is_other_call = (
-                identity.call.binding and origin.arguments and not agree(failed.checksums, identity.checksums)
-            )
+            is_bound = identity.call.binding and origin.arguments
+            is_other_call = is_bound and not agree(failed.checksums, identity.checksums)
             if (origin.task == failed.origin.task or is_next_task) and not is_other_call:
                 self._retries.remove(retry)
                 return retry.name

@@ -57,8 +57,6 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ObjectPatch(msgspec.Struct, array_like=True):
-    """The change to one object."""
-
     path: ObjectPath
     kind: str
     # These are the numbers of items or attributes in the object before and after the change.
