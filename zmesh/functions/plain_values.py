@@ -42,6 +42,9 @@ _DATE: Final = (
 )
 # Without other text, a date or a time of day is data, such as the day of a booking.
 _APPOINTMENT: Final = re.compile(rf"{_DATE}|\d\d?:\d\d")
+# This is a time between 2023 and 2049, in seconds or a smaller unit. Whole seconds end in 2033, because ten digits that
+# begin with 2 can be a phone number.
+_UNIX_TIME: Final = re.compile(r"(?:1[7-9]|2[0-4](?=\d{8}\.?\d))\d{8}(?:\d{3}){0,3}(?:\.\d+)?")
 _VOLATILE_PATTERNS: Final = (
     # These are a UUID, and a random token of 8 or 16 bytes in hexadecimal.
     r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}",
@@ -49,10 +52,7 @@ _VOLATILE_PATTERNS: Final = (
     _DATE,
     r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?[+-]\d\d:?\d\d| \d{4})?",
     r"20\d{6}[T_-]?\d{6}",
-    # This is a Unix time between 2023 and 2049, in seconds or a smaller unit.
-    r"(?:1[7-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?",
-    # A number with so many decimals comes from a clock or a random generator.
-    r"\d+\.\d{7,}(?:e-\d+)?",
+    _UNIX_TIME.pattern,
 )
 _VOLATILE: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_VOLATILE_PATTERNS)})(?!\d)", re.ASCII)
 # The value under such a name belongs to a process or to a single request.
@@ -127,7 +127,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, datetime.datetime | uuid.UUID):
         return ""
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
-        return "" if _VOLATILE.fullmatch(str(value)) else value
+        return "" if _UNIX_TIME.fullmatch(str(value)) else value
     if isinstance(value, AbstractSet):
         return sorted(canonical(_plain(member)) for member in value)
     if isinstance(value, Mapping):
