@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
@@ -31,22 +32,43 @@ class Case(NamedTuple):
     cost: float | None = None  # see durations.py
 
 
-def run_pytest(title, markers, workers, files, arguments, **variables):
-    """Run some tests, in a temporary directory that goes with them. Returns their cases."""
-    if not files:
-        return []
-    print(f"\n== {title}", flush=True)
+def run_pytest(markers, files, arguments, output=None, **variables):
+    """Run pytest once, in a temporary directory that goes with it. Returns its cases."""
     with tempfile.TemporaryDirectory(prefix="zmesh-") as directory:
         os.chmod(directory, 0o711)  # tests of permissions act as another user
         report = Path(directory, "report.xml")
-        command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"-n{workers}", "--dist=worksteal"]
-        command += [f"--junitxml={report}", *(f"tests/{file}" for file in files), *arguments]
-        code = subprocess.call(command, env=os.environ | variables | {"TMPDIR": directory})
+        command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"--junitxml={report}"]
+        command += [*(f"tests/{file}" for file in files), *arguments]
+        environment = os.environ | variables | {"TMPDIR": directory}
+        code = subprocess.call(command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         elements = ElementTree.parse(report).iter("testcase") if report.exists() else ()
         cases = [read_case(element) for element in elements]
     if code not in (0, NO_TESTS) and all(case.outcome != "failed" for case in cases):
         cases.append(Case("pytest itself", "failed"))
     return cases
+
+
+def run_with_xdist(title, markers, workers, files, arguments, **variables):
+    if not files:
+        return []
+    print(f"\n== {title}", flush=True)
+    return run_pytest(markers, files, [f"-n{workers}", "--dist=worksteal", *arguments], **variables)
+
+
+def run_in_shards(title, markers, workers, files, arguments):
+    """Give each worker its own files. With xdist, each collects all of them, which costs as much as the quick tests."""
+
+    def run_shard(shard):
+        with tempfile.TemporaryFile("w+", errors="replace") as output:
+            cases = run_pytest(markers, shard, arguments, output)
+            output.seek(0)
+            print(output.read(), end="", flush=True)
+        return cases
+
+    print(f"\n== {title}", flush=True)
+    shards = [files[first::workers] for first in range(min(workers, len(files)))]
+    with ThreadPoolExecutor(workers) as pool:
+        return [case for cases in pool.map(run_shard, shards) for case in cases]
 
 
 def read_case(element):
@@ -70,26 +92,35 @@ def files_of(tier, paths):
     return sorted(file.relative_to(selection.TESTS).as_posix() for file in chosen)
 
 
-def run_tier(tier, files, arguments):
+def split_by_kind(files):
+    """The files that may have tests that compute, and those that may have tests in real time."""
     real_time = [file for file in files if not selection.only_computes(selection.TESTS / file)]
     computing = [
         file for file in files if file not in real_time or "computes" in (selection.TESTS / file).read_text("utf-8")
     ]
+    return computing, real_time
+
+
+def run_quick_tier(files, arguments):
+    computing, real_time = split_by_kind(files)
     with tempfile.TemporaryFile("w+") as log:
-        check = ["make", "--no-print-directory", "check"] if tier == "quick" else ["true"]
-        with subprocess.Popen(check, stdout=log, stderr=log) as checking:
-            cases = run_pytest("tests that compute", f"{tier} and computes", CORES, computing, arguments)
+        with subprocess.Popen(["make", "--no-print-directory", "check"], stdout=log, stderr=log) as checking:
+            cases = run_in_shards("tests that compute", "quick and computes", max(CORES - 1, 1), computing, arguments)
         log.seek(0)
-        if checks := log.read():
-            print(f"\n== lint and types\n{checks}", end="", flush=True)
+        print(f"\n== lint and types\n{log.read()}", end="", flush=True)
     if checking.returncode:
         cases.append(Case("make check: see 'lint and types' above", "failed"))
-    cases += run_pytest("tests in real time", f"{tier} and not computes", 2 * CORES, real_time, arguments)
-    if tier != "quick":
-        for transport, prefixes in selection.REPEATED_ON.items():
-            repeated = [file for file in files if file.startswith(prefixes)]
-            title = f"tests over {transport}"
-            cases += run_pytest(title, tier, 2 * CORES, repeated, arguments, TEST_TRANSPORT=transport)
+    return cases + run_in_shards("tests in real time", "quick and not computes", 2 * CORES, real_time, arguments)
+
+
+def run_large_tier(tier, files, arguments):
+    computing, real_time = split_by_kind(files)
+    cases = run_with_xdist("tests that compute", f"{tier} and computes", CORES, computing, arguments)
+    cases += run_with_xdist("tests in real time", f"{tier} and not computes", 2 * CORES, real_time, arguments)
+    for transport, prefixes in selection.REPEATED_ON.items():
+        repeated = [file for file in files if file.startswith(prefixes)]
+        title = f"tests over {transport}"
+        cases += run_with_xdist(title, tier, 2 * CORES, repeated, arguments, TEST_TRANSPORT=transport)
     return cases
 
 
@@ -106,9 +137,10 @@ def main():
 
     began = time.monotonic()
     os.chdir(ROOT)
-    cases = run_tier(options.tier, files, arguments)
+    is_quick = options.tier == "quick"
+    cases = run_quick_tier(files, arguments) if is_quick else run_large_tier(options.tier, files, arguments)
     is_whole = not options.paths and not arguments
-    if options.tier == "quick" and is_whole:
+    if is_quick and is_whole:
         for name in selection.not_run(selection.quick_names(), {case.name for case in cases}):
             cases.append(Case(f"{name} is selected, but does not exist, or has the marker `system`", "failed"))
     if options.record:
