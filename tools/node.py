@@ -27,7 +27,7 @@ import zmesh.gateway
 import zmesh.security
 import zmesh.tools.admin.policy  # imported for its commands
 from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, parse_zmq_address, user_path
-from zmesh.base.model import AgentMessage, MeshStatus, StageTimeout, is_store_node, now_ms
+from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
@@ -94,7 +94,7 @@ PROMPT = "zmesh> "
 MAX_SHOWN = 10  # messages per second
 MAX_LISTED = 10  # names of functions in the line that says that the node is ready
 MAX_WORKERS = 256  # each is a member of the mesh
-PROMPT_TIMEOUT_S = StageTimeout(5.0)  # for a delivery or an answer, because the user is waiting
+PROMPT_TIMEOUT_S = 5.0  # for a delivery or an answer, because the user is waiting
 
 _DESCRIPTION = """\
 Run a zmesh node. Without arguments, it joins the mesh that it finds, or creates a new one. With --agent, it serves the

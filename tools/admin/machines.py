@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 import zmesh.security
-from zmesh.base.model import StageTimeout, now_ms
+from zmesh.base.model import now_ms
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
@@ -93,7 +93,7 @@ def decide_alone(settings: ClientSettings, decide: Decide, report_outcome: Repor
 
 # -- the inventory -----------------------------------------------------------------------------------------------------
 
-CHECK_S = StageTimeout(2.0)  # for running nodes to say that they have all decisions
+CHECK_S = 2.0  # for running nodes to say that they have all decisions
 
 
 def machines_alone(settings: ClientSettings) -> Iterator[Report]:

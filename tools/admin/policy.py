@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import zmesh.security
 from zmesh.base.config import user_path
-from zmesh.base.model import StageTimeout, show_count
+from zmesh.base.model import show_count
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -37,7 +37,7 @@ POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
 ALL_ALLOWED = "there is no access policy, so every node is allowed to do everything"
 NONE_OBSERVED = "no policy dry run is in progress: start one with 'zmesh policy observe FILE'"
-OFFLINE_CHECK_S = StageTimeout(0.1)  # machines that are off are known without waiting
+OFFLINE_CHECK_S = 0.1  # machines that are off are known without waiting
 VERSION_CHARS = 7
 SHOWN_CHANGES = 10  # after a command that puts a policy in force
 SUMMED_CHANGES = 2  # in a line of the history

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.base.model import NodeStatus, StageTimeout, show_count
+from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
 from zmesh.base.records import addresses_of, contact_of
 from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from zmesh import AgentNetwork, DialCheck, Incident, NetworkInfo, NodeActivity, NodeInfo
 
 CONNECT_TIMEOUT_S: Final = 3.0
-ANSWER_TIMEOUT_S: Final = StageTimeout(5.0)
+ANSWER_TIMEOUT_S: Final = 5.0
 DISCOVERY_TIMEOUT_S: Final = 7.0  # longer than a request to a discovery service may take
 DISCOVERY_POLL_S: Final = 0.05
 UNANSWERED: Final = "asking"  # the state of a discovery method before its first response
@@ -293,7 +293,7 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
 
 async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding | None:
     """A node's answer, or why there is none. A client need not answer: it may be a command that has just ended."""
-    timeout_s = StageTimeout(max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s))
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     try:
         activity = await network.activity(node.node_id, ANSWER_TIMEOUT_S if node.is_client else timeout_s)
         if activity.problems is not None:
@@ -421,7 +421,7 @@ def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str], *, i
 
 async def strong_store(network: AgentNetwork) -> Finding:
     """Read from the Raft store, if the mesh has one. This does not create it."""
-    timeout_s = StageTimeout(max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s))
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     try:
         if network.config.strong is not None:
             await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
@@ -494,7 +494,7 @@ def _one_way_problems(network: AgentNetwork) -> list[Incident]:
 
 async def dialling(network: AgentNetwork) -> list[Finding]:
     """Ask other machines to dial back. If one cannot, its answer to a request proves that a relay works."""
-    timeout_s = StageTimeout(max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s))
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     check = await network.check_dialling(timeout_s)
     info = network.info()
     nodes = network.registry.nodes()

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, StageTimeout, now_ms
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, now_ms
 from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
@@ -68,7 +68,7 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
         local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
         up = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
         if asked := next((node.node_id for node in up if node.node_id in local), None):
-            timeout_s = StageTimeout(max(LOCAL_ANSWER_S, network.config.effective_timings.least_wait_s))
+            timeout_s = max(LOCAL_ANSWER_S, network.config.effective_timings.least_wait_s)
             with suppress(NetworkError):
                 problems += (await network.activity(asked, timeout_s)).problems or ()
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
@@ -161,7 +161,7 @@ def _status_text(node: NodeInfo | AgentNode) -> str:
 
 # -- maintenance -------------------------------------------------------------------------------------------------------
 
-DRAIN_TIMEOUT_S = StageTimeout(10.0)  # short, because the prompt is blocked meanwhile; the command can be repeated
+DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the command can be repeated
 
 
 @network_command(

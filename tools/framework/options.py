@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
@@ -36,7 +36,7 @@ from zmesh.base.config import (
     parse_address,
     positive,
 )
-from zmesh.base.model import StageTimeout, is_worker_node
+from zmesh.base.model import is_worker_node
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.console import Report
@@ -130,14 +130,11 @@ class NodeSettings(CommonSettings):
         )
 
 
-DEFAULT_TIMEOUT_S: Final[float] = StageTimeout(10.0)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings(CommonSettings):
     """The settings of ``zmesh``."""
 
-    timeout: float = DEFAULT_TIMEOUT_S
+    timeout: float = 10.0
     # This is the address on which this machine's nodes listen. ``zmesh`` uses only its host, and picks free ports.
     listen: str | None = None
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import zmesh
 from zmesh import Agent, AgentNetwork
-from zmesh.base.model import NodeStatus, StageTimeout, clean
+from zmesh.base.model import NodeStatus, clean
 from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, NetworkError, check
@@ -51,9 +51,7 @@ from zmesh.tools.workers.channel import (
 from zmesh.tools.workers.heartbeat import WorkerWatchdog
 from zmesh.topics.decorator import subscriber_options_of
 
-GREETING_TIMEOUT_S: Final = StageTimeout(
-    5.0
-)  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
+GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
 RETIRE_POLL_S: Final = 0.05  # short, so that a busy worker finds a moment without running work
 FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.base.model import StageTimeout
-
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
@@ -59,7 +57,7 @@ MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024  # a view of 16,384 members with 
 MAX_INTRODUCTION_BYTES: Final = 16 * 1024  # from strangers: a certificate chain of 4 KiB, 16 hosts, and room to grow
 
 
-class DefaultTimeout(StageTimeout):
+class DefaultTimeout(float):
     """A timeout that the user has not chosen, which may be extended while the store is starting or making progress.
 
     Any other number is a strict limit, even if it has the same value or was computed from this one.

@@ -454,13 +454,6 @@ def is_number(value: object) -> bool:
     return type(value) is not bool and isinstance(value, Real) and value == value
 
 
-class StageTimeout(float):
-    """A timeout that the user has not chosen. It applies to each stage of a call, and discovery does not count.
-
-    A timeout of any other type limits the whole call.
-    """
-
-
 def check_timeout(timeout_s: object, *, is_optional: bool = True) -> None:
     """Raise ``UsageError`` unless the timeout is a number of seconds. "5" and NaN are not. None stands for no limit."""
     if not is_number(timeout_s) and not (timeout_s is None and is_optional):

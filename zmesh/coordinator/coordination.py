@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct
 
-from zmesh.base.model import MeshStatus, StageTimeout, check_timeout
+from zmesh.base.model import MeshStatus, check_timeout
 from zmesh.base.process.loop import LoopThread, finished
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
@@ -42,10 +42,10 @@ from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.locks import TTL_S, Locks, checked_lock_name
 from zmesh.state.strong.access_check import LOCKS, WORK
-from zmesh.state.strong.store import Election, StrongStore, limit_call, queue_position
+from zmesh.state.strong.store import Election, StrongStore, queue_position
 
 logger = logging.getLogger("zmesh.work")
-HOLDERS_TIMEOUT_S: Final[float] = StageTimeout(5.0)
+HOLDERS_TIMEOUT_S: Final = 5.0
 Keyed = TypeVar("Keyed", bound=KeyedAgents)
 
 
@@ -152,10 +152,8 @@ class Coordination(Locks):
         """
         check_timeout(timeout_s, is_optional=False)
         found = []
-        async with limit_call(timeout_s, "list the holders of locks"):
-            listings = {prefix: await self._store.items(prefix, timeout_s) for prefix in LOCKS}
         for prefix in LOCKS:
-            items, _ = listings[prefix]
+            items, _ = await self._store.items(prefix, timeout_s)
             if prefix == WORK:
                 items = [item for item in items if item.key.rpartition("/")[0].endswith(QUEUE)]
             for name, queue in groupby(items, lambda item: item.key.rpartition("/")[0]):

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from zmesh.base.config import nearest
-from zmesh.base.model import StageTimeout, check_timeout
+from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, NotJoined, Refused, RequestTimeout, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
@@ -163,10 +163,7 @@ class Drainer:
                 "prompt, or call drain() in its program"
             )
         timeout_ms = int(timeout_s * 1000)
-        wait_s = timeout_s
-        # A draining node answers when its timeout is over, and that answer is the call's result.
-        if is_on or isinstance(timeout_s, StageTimeout):
-            wait_s += self._runtime.with_min_wait(ANSWER_S)
+        wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
         try:
             async with asyncio.timeout(wait_s):
                 report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)

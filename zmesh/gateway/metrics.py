@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 from zmesh import AgentNetwork, JobCounts, JobState
 from zmesh.base.extras import install_advice
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import STORE_NODE, NodeStatus, StageTimeout, now_ms
+from zmesh.base.model import STORE_NODE, NodeStatus, now_ms
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Counters, Durations, NodeActivity, Statistics
@@ -47,7 +47,7 @@ except ModuleNotFoundError:
 LOOP_TIMEOUT_S: Final = 5.0
 # If the Raft store does not answer within this time, the scrape omits the job counts.
 # The store node of the machine gets the same time to report its state.
-JOBS_TIMEOUT_S: Final = StageTimeout(2.0)
+JOBS_TIMEOUT_S: Final = 2.0
 # Job metrics are exported for at most this many functions.
 MAX_FUNCTIONS: Final = 200
 # This maps a prefix of counter names to (metric name, label name, help text). For example, the counter

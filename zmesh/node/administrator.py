@@ -122,11 +122,11 @@ class Administrator:
         try:
             outcome = await self._sign(decide)
         except UnknownNode:  # another machine with a part of the authority may know the node
-            timeout_s = await self._initial_sync.wait_within(timeout_s)
+            await self._initial_sync.wait_until_complete()
             await self._inventory.listing(timeout_s)
             outcome = await self._sign(decide)
         self._control.refresh_rulings()
-        timeout_s = await self._initial_sync.wait_within(timeout_s)
+        await self._initial_sync.wait_until_complete()
         reach = await self._propagation.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
         return replace(outcome, reach=reach)
 

@@ -18,22 +18,13 @@ from zmesh.base.config import NetworkConfig, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
 from zmesh.base.lazy import load
-from zmesh.base.model import (
-    AgentMessage,
-    Capability,
-    DistributedState,
-    Encoding,
-    Overflow,
-    StageTimeout,
-    check_timeout,
-    message_sources,
-)
+from zmesh.base.model import AgentMessage, Capability, DistributedState, Encoding, Overflow, message_sources
 from zmesh.base.process.loop import finished
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
-from zmesh.errors import ConfigurationError, NotJoined, RequestTimeout, UsageError
+from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.decorator import actor_options_of
@@ -85,11 +76,6 @@ if TYPE_CHECKING:
 __all__ = ["AgentNetwork"]
 
 logger = logging.getLogger("zmesh")
-
-ANSWER_TIMEOUT_S: Final[float] = StageTimeout(5.0)
-LOSSES_TIMEOUT_S: Final[float] = StageTimeout(2.0)
-SEARCH_TIMEOUT_S: Final[float] = StageTimeout(10.0)
-WORK_TIMEOUT_S: Final[float] = StageTimeout(30.0)  # for a drain, a recovery, or a new audit log
 
 _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
@@ -480,7 +466,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         self._node_on_loop.drainer.set(is_on)
 
-    async def drain(self, timeout_s: float = WORK_TIMEOUT_S, *, node_id: str | None = None) -> Unfinished:
+    async def drain(self, timeout_s: float = 30.0, *, node_id: str | None = None) -> Unfinished:
         """Put a node into maintenance, and wait until it has finished its work. The node stays in maintenance.
 
         The work is finished when two heartbeats have announced the maintenance, no handler is running, no message is
@@ -494,21 +480,19 @@ class AgentNetwork(RemoteFactory, Messenger):
             The work that is left after the timeout. The result is false if nothing is left.
         """
         if node_id is not None and node_id != self.node_id:
-            check_timeout(timeout_s, is_optional=False)
-            node, left_s = await self._synced_within(timeout_s, node_id)
-            return await node.drainer.ask(node_id, left_s, is_on=True)
+            node = await self._synced_node()
+            return await node.drainer.ask(node_id, timeout_s, is_on=True)
         unfinished = await self._node_on_loop.drainer.drain(timeout_s)
         self._node_on_loop.auditor.acted(AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done")
         return unfinished
 
-    async def end_maintenance(self, node_id: str, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+    async def end_maintenance(self, node_id: str, timeout_s: float = 5.0) -> None:
         """Let a drained node accept work again. Raises ``Refused``, ``PeerLost`` or ``RequestTimeout``."""
         if node_id == self.node_id:
             self.set_maintenance(False)
         else:
-            check_timeout(timeout_s, is_optional=False)
-            node, left_s = await self._synced_within(timeout_s, node_id)
-            await node.drainer.ask(node_id, left_s, is_on=False)
+            node = await self._synced_node()
+            await node.drainer.ask(node_id, timeout_s, is_on=False)
 
     # -- state of the mesh and the node --------------------------------------------------------------------------------
 
@@ -577,14 +561,14 @@ class AgentNetwork(RemoteFactory, Messenger):
         """A frozen snapshot of the counters. Setting a field raises ``AttributeError``. Raises ``NotJoined``."""
         return self._joined.statistics()
 
-    async def activity(self, node_id: str, timeout_s: float = ANSWER_TIMEOUT_S) -> NodeActivity:
+    async def activity(self, node_id: str, timeout_s: float = 5.0) -> NodeActivity:
         """Ask any node of the mesh for its statistics, its problems, and how much it sends to each other node.
 
         Raises ``UsageError`` if that node runs an earlier version, ``PeerLost``, ``RequestTimeout``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s, node_id)
-        return await node.activity.of(node_id, left_s)
+        node = await self._synced_node()
+        return await node.activity.of(node_id, timeout_s)
 
     async def function_history(self, name: str | None = None) -> list[FunctionHistory]:
         """The rate, errors, latency and queue of all functions over the last hour; with ``name``, of that one.
@@ -594,15 +578,15 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         return await self._node_on_loop.history.read(name)
 
-    async def ping(self, node_id: str, timeout_s: float = ANSWER_TIMEOUT_S) -> float:
+    async def ping(self, node_id: str, timeout_s: float = 5.0) -> float:
         """Measure the round trip of a message to a node and its acknowledgement, in seconds.
 
         The time includes encryption and both event loops. Raises ``UsageError`` for a node that is not in the mesh,
         ``RequestTimeout``, ``PeerLost``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s, node_id)
-        return await node.ping(node_id, left_s)
+        node = await self._synced_node()
+        return await node.ping(node_id, timeout_s)
 
     def losses(self) -> list[Loss]:
         """List messages that were not delivered or handled: the last 10,000 entries, oldest first.
@@ -622,7 +606,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             yield
 
     async def all_losses(
-        self, timeout_s: float = LOSSES_TIMEOUT_S, *, on_unreached: Callable[[Unreached], object] | None = None
+        self, timeout_s: float = 2.0, *, on_unreached: Callable[[Unreached], object] | None = None
     ) -> list[Loss]:
         """Collect ``losses`` from all nodes: up to 100 nodes, and the last 100 entries of each.
 
@@ -630,8 +614,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         ``on_unreached`` is called for each of these, and for each machine that is off. Raises ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s)
-        return await node.activity.losses(left_s, on_unreached)
+        node = await self._synced_node()
+        return await node.activity.losses(timeout_s, on_unreached)
 
     async def why(self, message_id: str) -> Explanation:
         """Find out what happened to a message.
@@ -665,7 +649,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         return self._joined.administrator.invite(valid_s, free_name, roles, machines, ephemeral=ephemeral)
 
-    async def withdraw_invitation(self, invitation: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
         """Withdraw an invitation, by its id in ``inventory`` or by its join string.
 
         Machines that have joined remain members. The withdrawal takes effect once it reaches the inviting machine.
@@ -677,17 +661,17 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, _, now_ms: authority.withdraw(invitation, now_ms), timeout_s
         )
 
-    async def inventory(self, timeout_s: float = ANSWER_TIMEOUT_S) -> InventoryListing:
+    async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
         """List the machines that were admitted and not forgotten, and the invitations, without their secrets.
 
         Asks the other CA machines, and ``reach`` names any that did not answer. If a policy is in force, they only
         answer CAs and machines that may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s)
-        return await node.inventory.listing(left_s)
+        node = await self._synced_node()
+        return await node.inventory.listing(timeout_s)
 
-    async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
         """Replace the roles of a machine, even if it is offline. Its open operations are authorized again.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
@@ -697,7 +681,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, members, now_ms: authority.set_roles(node, roles, members, now_ms), timeout_s
         )
 
-    async def revoke(self, node: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def revoke(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Remove a machine from the mesh, and withdraw the open invitations that it used. ``reinstate`` readmits it.
 
         Args:
@@ -715,7 +699,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, members, now_ms: authority.revoke(node, members, now_ms), timeout_s
         )
 
-    async def forget(self, node: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def forget(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Forget a machine that is gone for good, by its name or the fingerprint of its key.
 
         Its certificate is cancelled, its name is freed, and no command waits for it any more. Unlike ``revoke``, this
@@ -728,7 +712,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, members, now_ms: authority.forget(node, members, now_ms), timeout_s
         )
 
-    async def recover_store(self, *, dry_run: bool = False, timeout_s: float = WORK_TIMEOUT_S) -> StoreRecovery:
+    async def recover_store(self, *, dry_run: bool = False, timeout_s: float = 30.0) -> StoreRecovery:
         """Restart the Raft store from its most up-to-date surviving replica, after most voters are lost for good.
 
         Writes that only the lost voters had are lost. Revisions and fencing tokens continue above all earlier ones. The
@@ -745,12 +729,10 @@ class AgentNetwork(RemoteFactory, Messenger):
                 "this node uses an external etcd cluster instead of the Raft store: recover the cluster with etcd's "
                 "own tools"
             )
-        left_s = await node.initial_sync.wait_within(timeout_s)
-        if not node.initial_sync.is_complete():  # An undiscovered node may have the best replica.
-            raise RequestTimeout(node.initial_sync.why_incomplete(timeout_s))
-        return await node.recovery.recover(dry_run=dry_run, timeout_s=left_s)
+        await node.initial_sync.wait_until_complete()
+        return await node.recovery.recover(dry_run=dry_run, timeout_s=timeout_s)
 
-    async def reinstate(self, node: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Readmit a machine that was revoked by mistake, with its existing keys.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
@@ -760,7 +742,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, _, now_ms: authority.reinstate(node, now_ms), timeout_s
         )
 
-    async def give_authority(self, node: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Give a member a delegation, so that it can invite, certify and revoke machines. This needs the root CA key.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
@@ -770,7 +752,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, members, now_ms: authority.give_authority(node, members, now_ms), timeout_s
         )
 
-    async def take_authority(self, node: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Outcome:
+    async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Withdraw a machine's CA delegation, which needs the root CA key. The machine stays a member.
 
         The result's ``reach`` names the machines that have not stored the change within ``timeout_s``. Raises
@@ -780,18 +762,16 @@ class AgentNetwork(RemoteFactory, Messenger):
             lambda authority, members, now_ms: authority.take_authority(node, members, now_ms), timeout_s
         )
 
-    async def reach(self, timeout_s: float = ANSWER_TIMEOUT_S) -> Reach:
+    async def reach(self, timeout_s: float = 5.0) -> Reach:
         """Find out which machines have all the revocations, roles, CA delegations and policies that this one has.
 
         Waits at most ``timeout_s`` until all running nodes enforce them and have stored them. Raises ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s)
-        return await node.propagation.wait(left_s)
+        node = await self._synced_node()
+        return await node.propagation.wait(timeout_s)
 
-    async def apply_policy(
-        self, text: bytes, *, observe: bool = False, timeout_s: float = ANSWER_TIMEOUT_S
-    ) -> PolicyStatus:
+    async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
 
         ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count where
@@ -907,9 +887,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         return await self._node_on_loop.auditor.check()
 
-    async def accept_audit_log(
-        self, reason: str, machine: str | None = None, timeout_s: float = WORK_TIMEOUT_S
-    ) -> Reach:
+    async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> Reach:
         """End the damaged audit log of a machine, by default this one, and begin a new one. The old files are kept.
 
         The new log and those of the other nodes record who did this, and the ``reason``. If a policy is in force, it
@@ -919,10 +897,10 @@ class AgentNetwork(RemoteFactory, Messenger):
         check_seconds(timeout_s=timeout_s)
         if not isinstance(machine, str | None):
             raise UsageError(f"machine= must be a machine's name as a string, not {machine!r:.80}")
-        node, left_s = await self._synced_within(timeout_s)
-        return await node.auditor.accept(reason, machine, left_s)
+        node = await self._synced_node()
+        return await node.auditor.accept(reason, machine, timeout_s)
 
-    async def search_audit_logs(self, query: AuditQuery, timeout_s: float = SEARCH_TIMEOUT_S) -> list[AuditFindings]:
+    async def search_audit_logs(self, query: AuditQuery, timeout_s: float = 10.0) -> list[AuditFindings]:
         """Search the audit logs of all machines in the mesh. Returns at most the last 1,000 matches of each.
 
         If a policy is in force, other machines only answer if it lets this one ``administer``. Raises ``NotJoined``.
@@ -930,8 +908,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         check_seconds(timeout_s=timeout_s)
         if not isinstance(query, AuditQuery):
             raise UsageError(f"query must be an AuditQuery, such as AuditQuery(words=('desk',)), not {query!r:.80}")
-        node, left_s = await self._synced_within(timeout_s)
-        return await node.audit_search.find(query, left_s)
+        node = await self._synced_node()
+        return await node.audit_search.find(query, timeout_s)
 
     async def join_requests(self) -> AsyncIterator[JoinRequest]:
         """Yield machines on the local network that ask to join. Each shows a code: ``await request.admit("482 913")``.
@@ -960,14 +938,14 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         return await self._node_on_loop.joiner.other_mesh_at(address)
 
-    async def check_dialling(self, timeout_s: float = ANSWER_TIMEOUT_S) -> DialCheck:
+    async def check_dialling(self, timeout_s: float = 5.0) -> DialCheck:
         """Ask members of up to three other machines to connect to this node directly, as ``zmesh doctor`` does.
 
         A node that they cannot connect to is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node, left_s = await self._synced_within(timeout_s)
-        return await check_dialling(node.record, node.registry.table.present_records(), node.control, left_s)
+        node = await self._synced_node()
+        return await check_dialling(node.record, node.registry.table.present_records(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).
@@ -1024,18 +1002,6 @@ class AgentNetwork(RemoteFactory, Messenger):
         """The node. Just after the start, wait first until it has learned of the other nodes."""
         await self._node_on_loop.initial_sync.wait_until_complete()
         return self._node_on_loop
-
-    async def _synced_within(self, timeout_s: float, node_id: str | None = None) -> tuple[Node, float]:
-        """Like ``_synced_node``, and also return the rest of the timeout. ``node_id`` is a node that the call needs."""
-        initial_sync = self._node_on_loop.initial_sync
-        left_s = await initial_sync.wait_within(timeout_s)
-        node = self._node_on_loop
-        if not initial_sync.is_complete():
-            if node_id is None:
-                logger.warning("%s", initial_sync.why_incomplete(timeout_s))
-            elif node_id != self.node_id and node_id not in node.registry.names():
-                raise RequestTimeout(initial_sync.why_incomplete(timeout_s))
-        return node, left_s
 
     def _report(self, incident: Incident) -> None:
         logger.warning(

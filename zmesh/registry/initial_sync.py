@@ -6,7 +6,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from zmesh.base.model import Capability, NodeStatus, StageTimeout
+from zmesh.base.model import Capability, NodeStatus
 from zmesh.registry.registry import Registry
 
 MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
@@ -18,9 +18,6 @@ POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
 POLL_SHARE: Final = 0.1  # of the time since the start, if that is longer: the machine may be starting many nodes
 MAX_POLL_INTERVAL_S: Final = 0.5
 MAX_RELOAD_S: Final = 30.0  # of one wait for a reload, whose startup code may hang
-# A call with a very short timeout still waits for a normal discovery, since a short program would otherwise fail.
-MIN_DISCOVERY_S: Final = MEETING_S + 0.5
-RESERVED_S: Final = 1.0  # of a call's timeout, for the call itself after a slow discovery
 
 
 class InitialSync:
@@ -126,27 +123,6 @@ class InitialSync:
         """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
         await self._wait(self.is_complete, inf)
         return self._has_met_all()
-
-    async def wait_within(self, timeout_s: float) -> float:
-        """Wait like ``wait_until_complete``, as a part of a call with a timeout. Returns the rest of the timeout.
-
-        A timeout that the user has chosen can end the wait early. A caller that would then mistake an undiscovered node
-        for a missing one must check ``is_complete``.
-        """
-        if isinstance(timeout_s, StageTimeout) or self.is_complete():
-            await self.wait_until_complete()
-            return timeout_s
-        ends_at = self._clock() + timeout_s
-        await self._wait(self.is_complete, max(MIN_DISCOVERY_S, timeout_s - RESERVED_S))
-        return max(round(ends_at - self._clock(), 1), min(timeout_s, RESERVED_S))
-
-    def why_incomplete(self, timeout_s: float) -> str:
-        """The message of a call that cannot continue after ``wait_within``."""
-        silent = ", ".join(sorted(self.undiscovered())) or "some"
-        return (
-            f"this node has just started, and has not discovered all other nodes within {timeout_s:g} s ({silent} did "
-            "not answer yet): try again, or pass a longer timeout"
-        )
 
     def _has_met_all(self) -> bool:
         if not self._gossiped_at and len(self._registry.records_up()) <= self._expected:

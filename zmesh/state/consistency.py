@@ -20,7 +20,7 @@ from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAns
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
-from zmesh.state.strong.store import StrongStore, limit_call
+from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import Versioned
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
@@ -412,11 +412,10 @@ class Strong:
         return found
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
-        async with limit_call(timeout_s, f"read {key!r}"):
-            found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
-            if isinstance(found, int) or not found.items:
-                return None
-            item = await self._store.load(found.items[0], timeout_s) or await self._store.value(key, timeout_s)
+        found, writer = (await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers
+        if isinstance(found, int) or not found.items:
+            return None
+        item = await self._store.load(found.items[0], timeout_s) or await self._store.value(key, timeout_s)
         return None if item is None else self._state_of((ReadResult((item,), more=False), writer))
 
     async def delete(self, key: str, timeout_s: float) -> None:

@@ -19,7 +19,7 @@ from zmesh.base.model import (
     check_timeout,
 )
 from zmesh.base.public import exported_from
-from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
+from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.registry.initial_sync import InitialSync
@@ -49,7 +49,7 @@ from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.storage import StateHome
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.service import Announce, StrongService
-from zmesh.state.strong.store import StrongStatus, StrongStore, limit_call, limit_waits
+from zmesh.state.strong.store import StrongStatus, StrongStore, limit_waits
 from zmesh.state.strong.voters import VoterSettings
 from zmesh.state.values import Document, LocalCrdt, Policy, Versioned, watch_key
 from zmesh.state.weak.store import WeakStore
@@ -96,8 +96,9 @@ class State(SharedState):
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Return the Raft store's leader, voters and log state. Raises ``MinorityPartition`` if no replica answers."""
         check_timeout(timeout_s, is_optional=False)
-        left_s = await self._discover(timeout_s)
-        return await self._strong.report(left_s)
+        # A node that has just joined does not know the members yet, and would report that there is no store.
+        await self._peers.wait_until_complete()
+        return await self._strong.report(timeout_s)
 
     async def strong_usage(self, *, timeout_s: float = TIMEOUT_S) -> StoreUsage:
         """Measure how full the Raft store or etcd is.
@@ -112,8 +113,8 @@ class State(SharedState):
             MinorityPartition: The Raft store did not respond in time.
         """
         check_timeout(timeout_s, is_optional=False)
-        left_s = await self._discover(timeout_s)
-        return await self._strong.budget.measure(left_s)
+        await self._peers.wait_until_complete()
+        return await self._strong.budget.measure(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Make all replicas of the Raft store write a snapshot and truncate their logs now.
@@ -121,8 +122,8 @@ class State(SharedState):
         Raises ``UsageError`` if there is no Raft store yet, and ``NetworkError`` if a replica does not finish in time.
         """
         check_timeout(timeout_s, is_optional=False)
-        left_s = await self._discover(timeout_s)
-        return await self._strong.snapshot(left_s)
+        await self._peers.wait_until_complete()
+        return await self._strong.snapshot(timeout_s)
 
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Transfer the leadership of the Raft store to the voter named ``to``.
@@ -133,8 +134,8 @@ class State(SharedState):
         Raises ``UsageError`` if ``to`` is not a voter, and ``NetworkError`` if the transfer does not complete in time.
         """
         check_timeout(timeout_s, is_optional=False)
-        left_s = await self._discover(timeout_s)
-        return await self._strong.transfer(to, left_s)
+        await self._peers.wait_until_complete()
+        return await self._strong.transfer(to, timeout_s)
 
     async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Give a node a vote in the Raft store (True), keep it from voting (False), or let the mesh decide (None).
@@ -151,18 +152,8 @@ class State(SharedState):
                 f"set_voter() takes a node name, and True, False or None as its vote, not {node_id!r:.80} and "
                 f"{vote!r:.80}"
             )
-        left_s = await self._discover(timeout_s, needs_all_nodes=True)
-        return await self._strong.set_voter(node_id, vote, left_s)
-
-    async def _discover(self, timeout_s: float, *, needs_all_nodes: bool = False) -> float:
-        """Wait for discovery, and return the rest of the timeout. Raises ``MinorityPartition``.
-
-        A node that has just joined does not know the members yet, and would report that there is no store.
-        """
-        left_s = await self._peers.wait_within(timeout_s)
-        if not self._peers.is_complete() and (needs_all_nodes or not self._strong.exists):
-            raise MinorityPartition(self._peers.why_incomplete(timeout_s))
-        return left_s
+        await self._peers.wait_until_complete()
+        return await self._strong.set_voter(node_id, vote, timeout_s)
 
     async def contents(self, key: str) -> dict[str, Any]:
         """Return a key's value by data type, such as ``{"counter": 3}``, or an empty dictionary if it has no value.
@@ -219,7 +210,7 @@ class LocalState:
         data = given.data
         if readers is not None:
             # Encryption needs the readers' public keys, which a node that has just joined may not have received yet.
-            timeout_s = await self.peers.wait_within(timeout_s)
+            await self.peers.wait_until_complete()
             data = self._sealed(key, data, readers)
         self.weak.access_check.check_sealed(key, data)
         level = self._level(given.consistency_level, Act.WRITE, key)
@@ -282,13 +273,12 @@ class LocalState:
 
     async def strong_items(self, prefix: str, timeout_s: float) -> dict[str, bytes]:
         with marking_user_timeout(timeout_s):
-            async with limit_call(timeout_s, f"read the strong keys that begin with {prefix!r}"):
-                items, _ = await self.strong.items(prefix, timeout_s, skip=RESERVED_KEYS)
-                loaded = [
-                    await self.strong.load(item, timeout_s) or await self.strong.value(item.key, timeout_s)
-                    for item in items
-                    if not item.key.startswith(RESERVED_KEYS)
-                ]
+            items, _ = await self.strong.items(prefix, timeout_s, skip=RESERVED_KEYS)
+            loaded = [
+                await self.strong.load(item, timeout_s) or await self.strong.value(item.key, timeout_s)
+                for item in items
+                if not item.key.startswith(RESERVED_KEYS)
+            ]
         return {item.key: item.value for item in loaded if item is not None}
 
     async def keys(self, prefix: str) -> list[str]:

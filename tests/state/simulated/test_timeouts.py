@@ -155,44 +155,9 @@ async def test_both_round_trips_of_a_quorum_write_share_its_timeout(mesh, operat
             await getattr(a.state, operation)(*arguments, consistency=ConsistencyLevel.QUORUM, timeout_s=0.6)
 
 
-READS = {
-    "strong": lambda node, **limit: node.state.strong("Chat/ada", **limit).get(),
-    "get": lambda node, **limit: node.state.get("Chat/ada", consistency=ConsistencyLevel.STRONG, **limit),
-    "strong_items": lambda node, **limit: node.state.strong_items("Chat/", **limit),
-    "holders": lambda node, **limit: node.coordinator.holders(**limit),
-}
-
-
-@pytest.mark.parametrize("read", READS)
-@simulated
-async def test_all_requests_of_a_read_share_its_timeout_unless_that_is_the_default(mesh, read):
-    store = await mesh.node("store", voter=True, preset="patient")
-    await store.serve(Chat)
-    await store.remote(Chat.say, key="ada")("x" * LARGE)
-    caller = await mesh.node("caller", client=True, preset="patient")
-    await READS[read](caller)
-    with round_trips_of(mesh, 1.9):
-        await READS[read](caller)
-        async with ending_after(3):
-            with pytest.raises(MinorityPartition, match="within 3 s, because the store is slow"):
-                await READS[read](caller, timeout_s=3)
-
-
-@simulated
-async def test_finished_job_returns_its_large_result_with_a_very_short_timeout(mesh):
-    store = await mesh.node("store", voter=True)
-    await store.serve(report)
-    caller = await mesh.node("caller", client=True)
-    job = await caller.remote(report).spawn(LARGE)
-    await job.result()
-    with round_trips_of(mesh, 0.6):
-        assert len(await job.result(0)) == LARGE
-
-
-@pytest.mark.parametrize("timeout_s", [2, 20])
 @pytest.mark.parametrize(("method", "size"), [("result_json", 1), ("result", LARGE)])
 @simulated
-async def test_wait_for_a_result_ends_if_the_store_is_lost_after_the_end_of_the_job(mesh, method, size, timeout_s):
+async def test_wait_for_a_result_ends_if_the_store_is_lost_after_the_end_of_the_job(mesh, method, size):
     store = await mesh.node("store", voter=True)
     await store.serve(report)
     caller = await mesh.node("caller", client=True)
@@ -200,6 +165,6 @@ async def test_wait_for_a_result_ends_if_the_store_is_lost_after_the_end_of_the_
     await job.result()
     # The first round trip shows that the job has ended, and the second one would fetch its result.
     asyncio.get_running_loop().call_later(0.5, mesh.simulation.cut, "store")
-    async with ending_after(timeout_s):
-        with round_trips_of(mesh, 0.4), pytest.raises(zmesh.RequestTimeout, match=f"be read within {timeout_s} s"):
-            await getattr(job, method)(timeout_s)
+    async with ending_after(20):
+        with round_trips_of(mesh, 0.4), pytest.raises(zmesh.RequestTimeout, match="could not be read within 20 s"):
+            await getattr(job, method)(20)

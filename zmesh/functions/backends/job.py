@@ -25,7 +25,6 @@ from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobOutput, Job
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.functions.values.sending import accepts_class_names
 from zmesh.functions.values.wire import CLASS_MARK
-from zmesh.registry.initial_sync import MIN_DISCOVERY_S
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
@@ -40,10 +39,10 @@ W = TypeVar("W")
 class _TimeLimit:
     """The user's timeout, which all stages of one wait for a result share."""
 
-    def __init__(self, timeout_s: float | None) -> None:
+    def __init__(self, timeout_s: float | None, clock: Callable[[], float]) -> None:
         self.timeout_s = timeout_s
-        self._clock = asyncio.get_running_loop().time
-        self._began_at = self._clock()
+        self._clock = clock
+        self._began_at = clock()
 
     @property
     def left_s(self) -> float | None:
@@ -99,8 +98,8 @@ class LocalJob:
         return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
 
     async def _json(self, timeout_s: float | None) -> bytes:
-        limit = _TimeLimit(timeout_s)
-        store = await self._store_within(timeout_s)
+        store = await self._store_of(self.function)
+        limit = _TimeLimit(timeout_s, store.strong.clock)
         record, packed = await self._finished(store, limit)
         reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
         done = await self._fetch(limit, store.strong.read, reads)
@@ -115,40 +114,29 @@ class LocalJob:
         return json_of(StoredResult(b"", await self._load(store, json, limit)))
 
     async def _packed(self, timeout_s: float | None) -> bytes:
-        limit = _TimeLimit(timeout_s)
-        store = await self._store_within(timeout_s)
+        store = await self._store_of(self.function)
+        limit = _TimeLimit(timeout_s, store.strong.clock)
         _, packed = await self._finished(store, limit)
         return await self._load(store, packed, limit)
-
-    async def _store_within(self, timeout_s: float | None) -> JobStore:
-        """The job's store. A node that has just started, and knows no Raft store, first waits for discovery."""
-        try:
-            async with asyncio.timeout(None if timeout_s is None else max(MIN_DISCOVERY_S, timeout_s)):
-                return await self._store_of(self.function)
-        except TimeoutError:
-            raise RequestTimeout(
-                f"job {self.id!r} of {self.function} could not be read within {timeout_s:g} s: this node has just "
-                "started, and has not found the Raft store yet"
-            ) from None
 
     async def _fetch(self, limit: _TimeLimit, read: Callable[[W, float], Awaitable[T]], what: W) -> T:
         """Read a part of the result, and retry during an outage until the timeout.
 
-        If almost no time is left, the read continues while the store answers promptly, so that a finished job returns
-        its result even with a very short timeout.
+        A read that makes progress is not cut off, so a finished job returns its result even with a very short timeout.
         """
-        left_s = limit.left_s
-        try:
-            if left_s is not None and left_s < MIN_READ_TIMEOUT_S:
-                return await read(what, MIN_READ_TIMEOUT_S)
-            async with asyncio.timeout(left_s):
-                return await retry_until_available(read, what, STORE_TIMEOUT_S)
-        except (MinorityPartition, TimeoutError) as error:
-            why = str(error) or "the Raft store is slow or unavailable"
-            raise RequestTimeout(
-                f"job {self.id!r} of {self.function} has finished, but its result could not be read within "
-                f"{limit.timeout_s:g} s: {why}"
-            ) from None
+
+        async def read_in_time() -> T:
+            try:
+                return await read(what, STORE_TIMEOUT_S)
+            except MinorityPartition as error:
+                if limit.left_s != 0:
+                    raise
+                raise RequestTimeout(
+                    f"job {self.id!r} of {self.function} has finished, but its result could not be read within "
+                    f"{limit.timeout_s:g} s: {error}"
+                ) from None
+
+        return await retry_until_available(read_in_time)
 
     async def _load(self, store: JobStore, result: KeyValue, limit: _TimeLimit) -> bytes:
         whole = await self._fetch(limit, store.strong.load, result)
@@ -161,10 +149,9 @@ class LocalJob:
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
             await store.wait_if_just_spawned(self.id)
         seen = None
-        left_s = limit.left_s
         # Read the job once before waiting, so that a finished job returns its result even with a very short timeout.
         with suppress(MinorityPartition, TimeoutError):
-            async with asyncio.timeout(None if left_s is None else max(MIN_READ_TIMEOUT_S, left_s)):
+            async with asyncio.timeout(None if timeout_s is None else max(MIN_READ_TIMEOUT_S, timeout_s)):
                 seen = await store.snapshot(self.id, store.timeout_s)
         if seen is not None and seen.record.has_ended:
             record = seen.record

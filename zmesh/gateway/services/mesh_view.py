@@ -27,14 +27,14 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.model import MeshStatus, StageTimeout, now_ms
+from zmesh.base.model import MeshStatus, now_ms
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 from zmesh.gateway.services.functions import FUNCTION_KEY
 
 INTERVAL_S: Final = 1.0
-NODE_TIMEOUT_S: Final = StageTimeout(0.8)  # for the answer of one node
+NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
 MAX_ASKED: Final = 250  # nodes; there are no rates for further ones
 MAX_AGENTS: Final = 1000  # in one view
 LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``

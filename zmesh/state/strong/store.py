@@ -12,7 +12,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import aclosing, nullcontext, suppress
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -20,7 +20,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import RESERVED_KEYS, StageTimeout
+from zmesh.base.model import RESERVED_KEYS
 from zmesh.base.moved import former_names
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
@@ -65,8 +65,6 @@ logger = logging.getLogger("zmesh.strong")
 
 REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy is an entry of the audit log
 RESUME_RETRY_S: Final = 0.5  # before a watch whose changes are gone tries again to read what it watches
-# A request that times out knows the cause, so the limit of a whole call ends this much later than its first request.
-GRACE_S: Final = 0.25
 ELSEWHERE: Final = (
     "this mesh uses an external store instead of the built-in Raft store: manage it with that store's own tools"
 )
@@ -225,13 +223,12 @@ class StrongStore(ABC):
     async def value(self, key: str, timeout_s: float) -> KeyValue | None:
         """A key with its whole value and its revisions, or None."""
         deadline = self.clock() + timeout_s
-        async with limit_call(timeout_s, f"read {key!r}"):
-            while (stored := await self._stored(key, timeout_s)) is not None:
-                item = await self.load(stored, timeout_s)
-                if item is not None:
-                    return item
-                if self.clock() >= deadline:
-                    raise MinorityPartition(f"the large value of {key!r} changes faster than it can be read: try again")
+        while (stored := await self._stored(key, timeout_s)) is not None:
+            item = await self.load(stored, timeout_s)
+            if item is not None:
+                return item
+            if self.clock() >= deadline:
+                raise MinorityPartition(f"the large value of {key!r} changes faster than it can be read: try again")
         return None
 
     async def load(self, item: KeyValue, timeout_s: float) -> KeyValue | None:
@@ -625,26 +622,6 @@ async def change(
         if isinstance(found, int) or not found.items or found.items[0].mod_revision != fence.revision:
             raise LockLost(FENCE_FAILED)
     return done
-
-
-def limit_call(timeout_s: float, action: str) -> AbstractAsyncContextManager[None]:
-    """Make all requests of a call share a timeout that the user has chosen. Raises ``MinorityPartition``."""
-    return _NO_LIMIT if isinstance(timeout_s, StageTimeout) else _limit_call(timeout_s, action)
-
-
-_NO_LIMIT: Final = nullcontext()
-
-
-@asynccontextmanager
-async def _limit_call(timeout_s: float, action: str) -> AsyncIterator[None]:
-    try:
-        async with asyncio.timeout(timeout_s + GRACE_S):
-            yield
-    except TimeoutError:
-        raise MinorityPartition(
-            f"could not {action} within {timeout_s:g} s, because the store is slow or there is much data: "
-            "pass a longer timeout"
-        ) from None
 
 
 async def limit_waits(items: AsyncGenerator[T], limit: WatchTimeout) -> AsyncGenerator[T]:

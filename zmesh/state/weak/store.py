@@ -15,7 +15,6 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import TimerCheck, Timers
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
-from zmesh.registry.initial_sync import MIN_DISCOVERY_S, RESERVED_S
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import Act
@@ -265,8 +264,6 @@ class WeakStore:
         """
         if key is not None:
             self.access_check.check(Act.READ, key)
-        if timeout_s is not None and self.replicator.machine is None and not self._is_closed:
-            timeout_s = await self._meet_others_within(timeout_s)
         await self.open()
         shard = self.shard(use)
         if not (use.was_read and use.is_synchronised):
@@ -274,20 +271,6 @@ class WeakStore:
         if use.number in self._recovery.unverified:
             return await self._verify_replica_id(use)
         return shard
-
-    async def _meet_others_within(self, timeout_s: float) -> float:
-        """Limit the wait of ``open`` for discovery, but not that for the disk. Returns the rest of the timeout."""
-        self._thread.check()
-        ends_at = self._clock() + timeout_s
-        try:
-            async with asyncio.timeout(max(MIN_DISCOVERY_S, timeout_s)):
-                await self._others_met()
-        except TimeoutError:
-            raise MinorityPartition(
-                f"this node has just started, and the nodes that it expects have not answered within {timeout_s:g} s; "
-                "nothing was changed: try again, or pass a longer timeout"
-            ) from None
-        return max(round(ends_at - self._clock(), 1), RESERVED_S)
 
     async def _wait_for_other_copies(self, use: ShardUse, timeout_s: float | None) -> None:
         """After the user's ``timeout_s``, a member continues with its own copy. The next reader waits again."""
