@@ -133,7 +133,6 @@ async def list_jobs(
     has_period = bool(filters.get("since") or filters.get("until"))
     every = await jobs.counts()
     counts = [each for each in every if function in (None, each.function)]
-    unknown = "" if counts else function
     for report in _counted(counts):
         yield report
     listed = 0
@@ -151,16 +150,13 @@ async def list_jobs(
     if listed == count < total:
         more = "there may be" if has_period else f"{total - listed:,}"
         yield Report("", [f"{more} more: use --count N to list them"], beside_output=True)
-    elif unknown and every:
-        note = f"{unknown!r} has no jobs{nearest(unknown, [each.function for each in every])}"
-        yield Report("", [note], beside_output=True, is_for_logs=True)
+    elif function is not None and every and not counts:
+        yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
     elif not listed:
         advice = "" if state else ": start one with 'zmesh call --spawn FUNCTION'"
         if has_period:
             advice = " were spawned in that period"
-        yield Report(
-            "", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True, is_for_logs=bool(unknown)
-        )
+        yield Report("", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True)
 
 
 def _one_function(positional: str | None, named: str | None) -> str | None:

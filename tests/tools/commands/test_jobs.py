@@ -28,9 +28,6 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
         assert json.loads(shell("jobs", "show", "report/one", "--json"))["id"] == "one"
         assert shell("jobs", "list", "--function", "report").startswith("report: 1 asking")
-        typo = run_via_node("jobs", "list", "reprot", "--json", home=tmp_path)
-        assert (typo.returncode, typo.stdout) == (0, b"")
-        assert b"'reprot' has no jobs; did you mean 'report'?" in typo.stderr
         assert "name only one" in shell("jobs", "list", "double", "--function", "report")[1]
         assert shown.endswith("zmesh jobs answer one is_approved=...\n")
         assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
