@@ -135,12 +135,12 @@ async def test_very_short_timeout_still_gets_the_first_copy(mesh):
 
 
 @simulated
-async def test_member_continues_with_its_own_copy_at_its_timeout(mesh):
-    await mesh.node("a", preset="patient")
+async def test_short_timeout_does_not_make_a_member_miss_a_value_on_a_slow_link(mesh):
+    a = await mesh.node("a", preset="patient")
+    await a.state.put("key", b"1")
     b = await mesh.node("b", preset="patient")
-    mesh.simulation.cut("a")
-    async with ending_after(3):
-        await b.state.put("key", b"1", timeout_s=3)
+    with round_trips_of(mesh, 3):
+        assert (await b.state.get("key", timeout_s=1)).data == b"1"
 
 
 @pytest.mark.parametrize("operation", ["put", "delete"])

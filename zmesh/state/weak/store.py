@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -261,35 +261,29 @@ class WeakStore:
         """The copy to read. The first reader waits until another node's copy has been merged into it, if there is one.
 
         Raises ``MinorityPartition`` on a client if no node answers, and ``Refused`` for a ``key`` that may not be read.
+        ``timeout_s`` shortens only a client's wait. A member would continue with its own copy, which may lack the key.
         """
         if key is not None:
             self.access_check.check(Act.READ, key)
         await self.open()
         shard = self.shard(use)
-        if not (use.was_read and use.is_synchronised):
-            await self._wait_for_other_copies(use, timeout_s)
+        is_first = not use.was_read
+        if is_first and self.shard_map.previous_replicas:
+            await self.replicator.merge_all_replicas(use.number, FIRST_S)
+        wait_s = CLIENT_S if timeout_s is None else min(timeout_s, CLIENT_S)
+        if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(wait_s):
+            raise MinorityPartition(
+                f"no replica of this key responded within {wait_s:g} s: start a node that stores it, or try again"
+            )
+        if not use.is_synchronised and not self.shard_map.is_alone(use.number):
+            await self._wait_for_first_copy(use)
+            use.is_synchronised = True  # Even if no replica has answered, no better copy is available.
+        if is_first:
+            await self.replicator.merge_one_replica(use.number, FIRST_S)
+            use.was_read = True
         if use.number in self._recovery.unverified:
             return await self._verify_replica_id(use)
         return shard
-
-    async def _wait_for_other_copies(self, use: ShardUse, timeout_s: float | None) -> None:
-        """After the user's ``timeout_s``, a member continues with its own copy. The next reader waits again."""
-        is_first = not use.was_read
-        try:
-            async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
-                if is_first and self.shard_map.previous_replicas:
-                    await self.replicator.merge_all_replicas(use.number, FIRST_S)
-                if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(CLIENT_S):
-                    raise _no_replica(CLIENT_S)
-                if not use.is_synchronised and not self.shard_map.is_alone(use.number):
-                    await self._wait_for_first_copy(use)
-                    use.is_synchronised = True  # Even if no replica has answered, no better copy is available.
-                if is_first:
-                    await self.replicator.merge_one_replica(use.number, FIRST_S)
-                    use.was_read = True
-        except TimeoutError:
-            if self._is_client and not use.is_synchronised:
-                raise _no_replica(timeout_s or CLIENT_S) from None
 
     async def _verify_replica_id(self, use: ShardUse) -> Shard:
         """After a restart, use a new replica id, unless other replicas can confirm the stored id's last counter."""
@@ -504,9 +498,3 @@ class WeakStore:
         self.replicator.close()
         self._recovery.close()
         await in_thread(self._disk.close)
-
-
-def _no_replica(waited_s: float) -> MinorityPartition:
-    return MinorityPartition(
-        f"no replica of this key responded within {waited_s:g} s: start a node that stores it, or try again"
-    )
