@@ -373,6 +373,8 @@ async def readable_bytes(node):
     ("status", "response"),
     [
         (200, {"json": {"access_token": KEY}}),
+        (201, {"json": {"id": 1, "key": KEY}}),
+        (302, {"headers": {"Location": f"/me?appid={KEY}"}}),
         (200, {"content": gzip.compress(f"token={KEY}".encode()), "headers": {"Content-Encoding": "gzip"}}),
         (200, {"headers": {"Set-Cookie": f"id={KEY}"}}),
         (403, {"headers": {"Set-Cookie": f"id={KEY}"}}),
@@ -440,6 +442,81 @@ async def test_a_sent_credential_appears_in_no_error_traceback_or_log(mesh, capl
     assert KEY.encode() not in data
     assert KEY[::-1].encode() not in data
     assert not any(KEY in caplog.handler.format(each) for each in caplog.records if each.name == "zmesh.jobs")
+
+
+@pytest.mark.parametrize("name", ["invoice-2026-000017.pdf", KEY])
+@simulated
+async def test_a_job_gets_the_exception_of_its_step_unchanged_also_on_replay(mesh, name):
+    seen = []
+
+    async def fetch() -> None:
+        await client_of(lambda _: httpx.Response(404)).get("http://127.0.0.1", params={"key": name})
+        raise KeyError(name)
+
+    @zmesh.function(durable=True)
+    async def ask(context: zmesh.Context) -> None:
+        try:
+            await context.step(fetch)
+        except KeyError as error:
+            seen.append(error.args[0])
+            await context.input("Continue?")
+            raise
+
+    node = await mesh.node("worker")
+    worker = await node.serve(ask)
+    job = await node.remote(ask).spawn()
+    await until(job, zmesh.JobState.ASKING)
+    await worker.close()
+    await node.serve(ask)
+    await job.answer("yes")
+    status = await until(job, zmesh.JobState.FAILED)
+    assert seen == [name, name]
+    assert status.error_text == repr(name.replace(KEY, "*" * len(KEY)))
+    assert KEY.encode() not in await readable_bytes(node)
+
+
+@pytest.mark.parametrize(
+    ("sent", "status", "response"),
+    [
+        ({}, 302, {"headers": {"Location": f"/me?token={KEY}"}}),
+        ({}, 201, {"content": gzip.compress(f'{{"key":"{KEY}"}}'.encode()), "headers": {"Content-Encoding": "gzip"}}),
+        ({"json": {"api_key": KEY}}, 401, {"text": f"{KEY} is wrong"}),
+    ],
+)
+@simulated
+async def test_a_credential_of_a_body_or_a_replayed_response_is_masked(mesh, sent, status, response):
+    client = client_of(lambda _: httpx.Response(status, **response))
+
+    async def ask() -> None:
+        reply = await client.post("http://127.0.0.1", **sent)
+        if reply.is_redirect:
+            reply.raise_for_status()
+        raise LookupError(reply.text)
+
+    job = await spawn_with_restarts(mesh, ask)
+    assert "*" * len(KEY) in (await until(job, zmesh.JobState.FAILED)).error_text
+    assert KEY not in repr([await job.steps(), await job.attempts()])
+
+
+@simulated
+async def test_neither_the_timeline_nor_the_warning_of_a_retry_shows_a_granted_token(mesh, caplog):
+    failures = [LookupError(KEY)]
+
+    async def log_in() -> str:
+        response = await client_of(lambda _: httpx.Response(200, json={"token": KEY})).get(URL)
+        if failures:
+            raise failures.pop()
+        return response.json()["token"]
+
+    @zmesh.function(durable=True)
+    async def ask(context: zmesh.Context) -> bool:
+        return await context.step_with(retries=1)(log_in) == KEY
+
+    node = await serving(mesh, ask)
+    job = await node.remote(ask).spawn()
+    assert await job.result()
+    assert (await job.steps())[-1].result == repr("*" * len(KEY))
+    assert f"will be retried: LookupError('{'*' * len(KEY)}')" in caplog.text
 
 
 @simulated

@@ -63,7 +63,7 @@ class AttemptContext:
         self.journal = JobJournal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
         self.output = OutputWriter(self.claim, self.journal, self.lifecycle)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
-        self.credentials = Credentials()
+        self.credentials = Credentials(self.runtime.sealer)
         self.may_diverge = record.is_unblocked
         # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
         self.restart: Callable[[], Coroutine[None, None, None]] | None = None

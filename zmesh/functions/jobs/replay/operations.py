@@ -206,7 +206,8 @@ class StepOperation(Work):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
                     retry_at_ms = attempt.runtime.wall_ms() + policy.delay_ms(failures, self.scope_id)
-                    logger.warning("the step %s of job %r will be retried: %r", self.label, attempt.claim.job_id, error)
+                    text = attempt.credentials.mask(repr(error))
+                    logger.warning("the step %s of job %r will be retried: %s", self.label, attempt.claim.job_id, text)
                     scope.note_open(self, _encode((failures, retry_at_ms)))
                     await attempt.journal.flush_shielded()
 
@@ -216,7 +217,7 @@ class StepOperation(Work):
         # The step's own scope, ``inner``, holds the job's concurrency slot while the step runs.
         attempt.slot.release()
         try:
-            with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"), attempt.credentials:
+            with inner.entered(), attempt.credentials.hidden_from(attempt.runtime.tracing.work(f"step {self.title}")):
                 returned = await self._invocation.perform(self.step, self.step.call)
         except (Exception, asyncio.CancelledError) as error:
             if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):

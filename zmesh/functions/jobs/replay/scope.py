@@ -296,7 +296,8 @@ class Scope:
                 value = restore_set_orders(await operation.restore(entry.data), entry.set_orders)
             elif entry is not None and entry.outcome is not EntryOutcome.ABANDONED:
                 function = None if operation.step is None else operation.step.call.func
-                value = restore_error(entry.data, function, partial(self._block_for, operation))
+                data = self.attempt.credentials.unseal(entry.data)
+                value = restore_error(data, function, partial(self._block_for, operation))
         except TypeError as error:
             self.attempt.block_unless_unblocked(
                 f"the current code cannot read what was recorded for {describe(operation.kind, operation.label)}: "
@@ -391,11 +392,11 @@ class Scope:
             failure.__cause__ = error
         else:
             if operation.kind in (OperationKind.STEP, OperationKind.INPUT):
-                operation.preview = preview_of(value, len(data))
+                operation.preview = self.attempt.credentials.mask(preview_of(value, len(data)))
             self.attempt.output.forget(operation.scope_id)
             return EntryOutcome.RESULT, data, value
         self._recorder.discard(operation)
-        return outcome, self.attempt.credentials.mask(record_error(failure)), failure
+        return outcome, self.attempt.credentials.seal(record_error(failure)), failure
 
     def _abandon(self, operation: Work, error: BaseException) -> None:
         """Record that the job's code has stopped waiting for an operation, for example because of a timeout."""

@@ -190,7 +190,9 @@ class _ResponseStream:
 
     async def _send(self, _digest: bytes) -> RecordedResponse:
         """The argument tells concurrent requests apart on replay."""
-        async with aclosing(await self._transport.handle_async_request(self._request)) as response:
+        with self._attempt.credentials:  # A transport quotes a header that it refuses.
+            response = await self._transport.handle_async_request(self._request)
+        async with aclosing(response):
             self._is_live = response.is_success and bool(STREAMED_TYPE.match(response.headers.get("content-type", "")))
             if self._is_live:
                 self._parts.put_nowait((response.status_code, response.headers.raw))
@@ -245,6 +247,8 @@ class _ResponseStream:
         try:
             if recorded is not None:
                 headers, body = recorded.decrypted(self._sealer)
+                secret_body = b"" if recorded.compressed_body else body
+                self._attempt.credentials.note_response(self._request, headers, secret_body)
                 if not self._is_live:
                     self._parts.put_nowait((recorded.status, headers))
                 self._parts.put_nowait(body[self._passed_bytes :])
