@@ -23,7 +23,6 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``introspection/``: what agent frameworks and language models learn about a function.
 - ``values/``: resolves annotations, and validates and encodes values by their types.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
-- ``node_interface``: the parts of a node that this package uses.
 - ``actors/``: serves the classes with ``@zmesh.actor``.
 - ``jobs/``: durable jobs. It is imported only when a program first uses one.
 """

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 from zmesh.base.lazy import load
 from zmesh.errors import UsageError
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
 from zmesh.functions.decorator import (
     ActorOptions,
@@ -22,7 +23,6 @@ from zmesh.functions.decorator import (
     is_unbound,
 )
 from zmesh.functions.middleware import Middleware, MiddlewareChain
-from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import SERVING, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
 from zmesh.registry.health import HealthCheck

@@ -10,7 +10,7 @@ from typing import Final, cast
 
 from zmesh.base.model import Encoding, MissedMessages
 from zmesh.errors import JournalError, NotJoined
-from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.mailbox import Mailbox

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
 from zmesh.errors import HandledElsewhere, UsageError
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
 from zmesh.functions.encoding import Mismatch, decode_payload, name_of, reader_of
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
-from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, MakeContext
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure

@@ -24,7 +24,7 @@ from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
-from zmesh.functions.jobs.replay.claim import Claim
+from zmesh.functions.jobs.replay.running.claim import Claim
 from zmesh.state.protocol.kv_store import Delete, Put
 
 pytestmark = pytest.mark.computes

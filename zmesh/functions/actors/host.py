@@ -36,12 +36,12 @@ from zmesh.errors import (
 from zmesh.functions.actors.deadlocks import PROBE, key_of
 from zmesh.functions.actors.server import MethodServer
 from zmesh.functions.actors.state import ActorState, Draft, StateCodec
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
 from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.middleware import MiddlewareChain
-from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import CANCELLED

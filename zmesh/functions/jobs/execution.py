@@ -40,7 +40,6 @@ from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
-from zmesh.functions.jobs.replay.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.replay.names import Call, child_identity
 from zmesh.functions.jobs.replay.operations import (
@@ -56,6 +55,7 @@ from zmesh.functions.jobs.replay.operations import (
     is_store_outage,
     thread_waiting,
 )
+from zmesh.functions.jobs.replay.running.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
 from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result

@@ -20,6 +20,7 @@ from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UnknownJob, UsageError
 from zmesh.functions.backends.job import LocalJob
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions
 from zmesh.functions.encoding import Mismatch, is_json, reader_of
@@ -38,7 +39,6 @@ from zmesh.functions.jobs.settings import JobSettings, checked_settings
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobSchedule, JobStatus, checked_id, id_suffix
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
-from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
 from zmesh.state.budget import StoreUsage

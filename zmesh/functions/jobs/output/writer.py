@@ -20,9 +20,9 @@ from zmesh.functions.jobs.output.batches import (
     batch_name,
     read_batch,
 )
-from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.journal import DATA_BYTES_TOLERANCE, JobJournal
-from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.running.claim import Claim
+from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE
 
 FLUSH_INTERVAL_S: Final = 0.1

@@ -16,9 +16,7 @@ No new operation starts before the replay has ended. docs/design/19-jobs.md give
 - ``log``: collects and stores the last log records of an attempt.
 - ``attempt``: what the scopes of one attempt share.
 - ``journal``: writes entries and the status in batches, and enforces the limits of a history.
-- ``claim``: writes the job's record, and rejects the writes of a worker that has lost the job.
-- ``slot``: holds a concurrency slot, except while the job is suspended.
-- ``lifecycle``: the states of an attempt, and its tasks.
+- ``running``: the state, the concurrency slot and the claim of an attempt.
 - ``legacy``: the rules of the storage formats 3 to 5.
 - ``history``: the stored entries, and what a replay expects from them.
 - ``timing``: tracks a job's tasks, and decides when they see an expired timer or a finished thread.

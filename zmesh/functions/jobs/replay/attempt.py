@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 from zmesh.base.process.tasks import Tasks
 from zmesh.functions.jobs.output.writer import OutputWriter
 from zmesh.functions.jobs.records import MAX_OBSTACLE_CHARS, JobRecord
-from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.journal import JobJournal
-from zmesh.functions.jobs.replay.lifecycle import Lifecycle
-from zmesh.functions.jobs.replay.slot import JobSlot
+from zmesh.functions.jobs.replay.running.claim import Claim
+from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.running.slot import JobSlot
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore

@@ -26,8 +26,8 @@ from zmesh.functions.jobs.replay.history import (
     describe,
 )
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
-from zmesh.functions.jobs.replay.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
+from zmesh.functions.jobs.replay.running.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS, SLEEP, Wakeup
 from zmesh.functions.jobs.replay.timing.tasks import TaskTree
 from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup

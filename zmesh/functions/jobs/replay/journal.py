@@ -14,10 +14,10 @@ from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.diagnostics.timeline import Timeline
 from zmesh.functions.jobs.records import JOB_FORMAT
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS
-from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, EntryOutcome, decode_entry, encode_entry
 from zmesh.functions.jobs.replay.legacy import FORMAT_6_GUARD, LegacyResults, needs_format_5, needs_format_6
-from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.running.claim import Claim
+from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.chunks import needs_chunks

@@ -13,6 +13,7 @@ from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
+from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.dispatch.messages import DispatchChannel
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
@@ -20,7 +21,6 @@ from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, incident_source
-from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.rpc.slots import Slots

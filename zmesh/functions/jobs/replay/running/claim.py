@@ -22,7 +22,7 @@ from zmesh.functions.jobs.records import (
     write_record,
 )
 from zmesh.functions.jobs.replay.history import wrap_reference
-from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, StalledWrites
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.store import JobStore
