@@ -227,7 +227,7 @@ async def test_neither_a_request_nor_its_compressed_response_is_changed(mesh, pa
     assert [step.result for step in await job.steps()] == ["HTTP 200: hello"]
 
 
-@pytest.mark.parametrize("kind", [AMAZON, "application/x-ndjson", "application/jsonl", "Text/Event-Stream"])
+@pytest.mark.parametrize("kind", [AMAZON, "application/x-ndjson", "Text/Event-Stream"])
 @simulated
 async def test_each_kind_of_event_stream_arrives_live(mesh, kind):
     has_read = asyncio.Event()

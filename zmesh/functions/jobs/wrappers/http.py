@@ -29,7 +29,7 @@ from zmesh.functions.jobs.wrappers.requests import RequestStep
 from zmesh.security.crypto.sealing import Sealer
 
 # Responses of these types reach the client while they arrive. Any other is recorded first.
-STREAMED_TYPE: Final = re.compile(r"[^;]*(event-?stream|ndjson|jsonl|json-seq|stream\+json)", re.IGNORECASE)
+STREAMED_TYPE: Final = re.compile(r"text/event-stream|application/(x-ndjson|vnd\.amazon\.eventstream)", re.IGNORECASE)
 # After this event, OpenAI's client waits only briefly and then cancels its read, which would abandon the step. So the
 # event is withheld until the step is recorded. The server gets a moment to end the body, to keep the connection.
 LAST_EVENT: Final = re.compile(rb"\ndata: ?\[DONE]")
