@@ -85,6 +85,8 @@ class NetworkError(Exception):
     """Internal. Whether the user's timeout ran out during an outage. A job that lets such an error escape waits."""
     lost_workers: int = 0
     """Internal. How many workers the call lost during that outage."""
+    missing_function: str = ""
+    """Internal. The function whose worker the call has lost or not found. A waiting job resumes once it has one."""
 
 
 class UsageError(NetworkError):

@@ -131,6 +131,10 @@ class Catalog:
         """The node of a function's worker; None if it has left."""
         return self._registry.home_of(agent_id)
 
+    def can_call(self, name: str) -> bool:
+        """Whether a healthy worker of the function accepts calls right now."""
+        return bool(self._registry.agents(name, NodeStatus.ACTIVE))
+
     def has_new_worker(self, name: str, within_s: float) -> bool:
         """Whether an active node has begun to serve a function within this time, by the two nodes' wall clocks."""
         now_ms = self._runtime.wall_ms()
@@ -140,7 +144,10 @@ class Catalog:
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
-        return UnknownFunction(f"{error} ({why})") if why else error
+        if why:
+            error = UnknownFunction(f"{error} ({why})")
+        error.missing_function = name
+        return error
 
     def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
         """The error for a function that is served, but whose workers cannot take the call."""
@@ -149,7 +156,9 @@ class Catalog:
         if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
             nodes = ", ".join(sorted({agent.node_id for agent in agents})[:MAX_NAMED])
             why = f"its workers are shutting down or in maintenance ({nodes})"
-        return UnknownFunction(f"no worker is accepting calls of {name!r} right now: {why}")
+        failure = UnknownFunction(f"no worker is accepting calls of {name!r} right now: {why}")
+        failure.missing_function = name
+        return failure
 
     async def _wait_for_young_nodes(self, name: str, timeout_s: float) -> None:
         """If the function is not served, wait a moment for nodes that have only just started."""

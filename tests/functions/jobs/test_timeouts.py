@@ -8,7 +8,7 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_replay import on_rig
-from tests.functions.jobs.test_resuming import serve
+from tests.functions.jobs.test_resuming import serve, spawn
 from zmesh import JobState
 
 pytestmark = pytest.mark.computes
@@ -193,6 +193,114 @@ async def test_a_job_that_lets_the_error_of_an_outage_escape_waits_and_repeats_n
     assert (await rig.do("result", 25.0), rig.effects) == ("rendered", ["before", "rendered"])
 
 
+def mailing(rig, how="step"):
+    """A job with an effect outside its steps, and then a call that times out."""
+
+    async def job(context: zmesh.Context) -> str:
+        rig.tell("mail")
+        return await CALLS[how](context, context.network.remote)
+
+    return job
+
+
+@pytest.mark.parametrize("how", ["call", "step", "name"])
+@on_rig
+async def test_one_outage_repeats_unrecorded_code_once_and_takes_no_slot(rig, how):
+    await rig.start(mailing(rig, how), concurrency=1)
+    await asyncio.sleep(10.0)
+    await spawn(rig.store, rig.function)
+    await asyncio.sleep(30.0)
+    assert "'render' has a worker" in (await rig.do("status")).obstacle
+    assert rig.effects == ["mail"] * 2
+    await serve(rig.store, render)
+    await asyncio.sleep(6.0)
+    assert not (await rig.do("status")).obstacle
+    assert (await rig.do("result", 25.0), rig.effects) == ("rendered", ["mail"] * 4)
+
+
+@pytest.mark.parametrize("cause", ["lost", "maintenance"])
+@on_rig
+async def test_a_job_is_not_replayed_while_a_former_worker_stays_away(rig, cause):
+    async def job(context: zmesh.Context) -> str:
+        await context.input("Ready?")
+        rig.tell("mail")
+        return await context.step(context.network.remote(render, timeout_s=20), 9)
+
+    await rig.start(job)
+    other = await rig.mesh.node("other", voter=False)
+    await serve(other, render)
+    await rig.until(JobState.ASKING)
+    if cause == "maintenance":
+        await other.call(other.network.set_maintenance, True)
+    await asyncio.sleep(2.0)
+    await rig.do("answer", "yes")
+    if cause == "lost":
+        await asyncio.sleep(1.0)
+        await other.start()
+    await asyncio.sleep(35.0)
+    assert "'render' has a worker" in (await rig.do("status")).obstacle
+    assert rig.effects == ["mail"]
+
+
+@pytest.mark.parametrize("is_crash", [True, False])
+@on_rig
+async def test_a_waiting_job_survives_a_restart_and_runs_corrected_code(rig, is_crash):
+    async def corrected() -> str:
+        return "corrected"
+
+    await rig.start(mailing(rig, "call"))
+    await asyncio.sleep(12.0)
+    await rig.restart(is_crash=is_crash)
+    await asyncio.sleep(30.0)
+    assert "'render' has a worker" in (await rig.do("status")).obstacle
+    assert rig.effects == ["mail"] * 2
+    await rig.restart(corrected, is_crash=is_crash)
+    assert await rig.do("result", 20.0) == "corrected"
+
+
+@on_rig
+async def test_a_time_limit_ends_the_wait_after_an_escaped_error(rig):
+    await rig.start(mailing(rig), time_limit_s=15)
+    with pytest.raises(zmesh.HandlerFailed, match="TimeLimitExceeded"):
+        await rig.do("result", 25.0)
+    assert rig.effects == ["mail"]
+
+
+@on_rig
+async def test_a_job_that_is_cancelled_while_it_waits_cleans_up_at_once(rig):
+    async def job(context: zmesh.Context) -> None:
+        await context.step(rig.tell, "reserve")
+        try:
+            await CALLS["step"](context, context.network.remote)
+        except asyncio.CancelledError:
+            await context.step(rig.tell, "release")
+            raise
+
+    await rig.start(job)
+    await asyncio.sleep(10.0)
+    await rig.do("cancel")
+    await rig.mesh.until(lambda: rig.effects == ["reserve", "release"], 1.0)
+
+
+@on_rig
+async def test_crashes_before_a_completed_step_do_not_count_against_an_outage(rig):
+    async def job(context: zmesh.Context) -> str:
+        await context.step(rig.take, 20, "prepared")
+        return await context.step(context.network.remote(render, timeout_s=8), 6)
+
+    await rig.start(job, settings={"durable_attempts": 2})
+    await asyncio.sleep(2.0)
+    await rig.restart()
+    other = await rig.mesh.node("other", voter=False)
+    await serve(other, render)
+    await rig.mesh.until(lambda: rig.effects, 40.0)
+    await asyncio.sleep(1.0)
+    await other.start()
+    await asyncio.sleep(15.0)
+    await serve(other, render)
+    assert await rig.do("result", 25.0) == "rendered"
+
+
 @pytest.mark.parametrize("how", ["undo", "own error", "raises", "unstorable"])
 @on_rig
 async def test_a_job_fails_if_it_has_acted_on_the_error_or_cannot_be_repeated(rig, how):
@@ -229,8 +337,8 @@ async def test_a_job_whose_call_keeps_killing_its_worker_fails_although_it_has_a
         await serve(other, deadly)
         await rig.mesh.until(lambda number=number: len(rig.effects) > number, 10.0)
         await other.start()
-        status = await rig.until(JobState.QUEUED if number < 2 else JobState.FAILED)
-    assert status.starts == 3
+        await asyncio.sleep(10.0)
+    assert (await rig.until(JobState.FAILED)).starts == 3
 
 
 @on_rig

@@ -197,6 +197,7 @@ class LocalCalls:
         """Mark the timeout of a call that had only the rest of its time, if a job may safely make the call again."""
         if isinstance(error, RequestTimeout) and "timeout_s" in self.options and not RESTARTS_TIMEOUT.get():
             error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
+            error.missing_function = self.name
         return error
 
     async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
@@ -285,11 +286,13 @@ class LocalCalls:
         if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
             return error
-        if type(error) is PeerLost and self._functions.agent is not None and self._changes_actor():
+        if type(error) is PeerLost:
             lost = PeerLost(f"{self.name}: {error}")
-            lost.may_repeat = self.options.get("idempotent", False)
+            lost.missing_function = self.name
+            if self._functions.agent is not None and self._changes_actor():
+                lost.may_repeat = self.options.get("idempotent", False)
             return lost
-        return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
+        return RequestTimeout(f"{self.name}: {error}") if type(error) is RequestTimeout else error
 
     def _describe_timeout(self, agent_id: int | None, waited_s: float) -> str:
         """Name the function and the timeout that the user has set, not the agent and the time that was left for it."""

@@ -136,7 +136,6 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        self._earlier_crashes = record.crashes
         # ``_root`` will run the function's operations and manage the job's concurrency slot. Hold the slot here until
         # ``_root`` is created.
         self._root: Scope | None = None
@@ -264,6 +263,8 @@ class Execution(JobInvocation):
         values = self._journal.load(data)
         self._output.load(values)
         self._earlier_attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
+        if record.missing_function:
+            await self._wait_for_worker(record.missing_function)
         # A cancelled job is run only to let it clean up. If it has recorded nothing, skip its function.
         if self.claim.is_cancelled and not self._journal.has_entries:
             raise asyncio.CancelledError
@@ -292,6 +293,18 @@ class Execution(JobInvocation):
             self.claim.require_format_5()
             await self._journal.flush_shielded()
         return arguments.values
+
+    async def _wait_for_worker(self, function: str) -> None:
+        """Delay the replay until an outage is over, because every replay repeats the code that is not recorded."""
+        # A restart does replay the job, since the new code may no longer call that function.
+        self.claim.update(missing_function="")
+        self.set_obstacle(self, f"the job is waiting to be retried once the function {function!r} has a worker")
+        async with self.slot.waiting():
+            while not (self.claim.is_cancelled or self._store.catalog.can_call(function)):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(OUTAGE_BACKOFF.longest_s):
+                        await self._lifecycle.cancel_requested.wait()
+            self.set_obstacle(self, "")
 
     async def _requeue_with_key(self, limit: KeyLimit, arguments: dict[str, Any]) -> NoReturn:
         """Compute the concurrency key that the dispatcher has left to this attempt, which then does not count."""
@@ -437,11 +450,14 @@ class Execution(JobInvocation):
         waits = is_unrecorded or is_store_outage(error)
         if isinstance(error, NetworkError) and error.is_outage_timeout and not isinstance(error, server.raises):
             # The job's call may be what crashes its workers, so their losses add up from one attempt to the next.
-            record = replace(record, crashes=self._earlier_crashes + error.lost_workers)
+            record = replace(record, crashes=self._journal.crashes_since_result + error.lost_workers)
             waits = may_retry and record.crashes < self._context.max_crashes
+            if waits and error.missing_function and not self._store.catalog.can_call(error.missing_function):
+                record = replace(record, missing_function=error.missing_function)
         # These errors are not the job's fault, so they do not use up a retry.
         if waits:
-            wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
+            pause_s = 0 if record.missing_function else OUTAGE_BACKOFF.longest_s
+            wakes_ms = self._runtime.wall_ms() + int(pause_s * 1000)
             obstacle = "" if is_unrecorded else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
             await self.claim.requeue(waiting, *writes)

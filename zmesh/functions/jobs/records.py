@@ -70,6 +70,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     is_cancelled_with_parent: bool = False
     concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
     computed_key: str = ""  # the same hash, from a worker that has computed it for the dispatcher, until the next claim
+    missing_function: str = ""  # the next attempt calls the job's function only once this one has a worker
     began_ms: int = 0  # when the latest attempt began, until that attempt has a key of its own
     cancelled_ms: int = 0  # when that attempt was cancelled
     extra_mib: Annotated[int, Meta(ge=0, le=MAX_EXTRA_MIB)] = 0  # of its arguments, beyond ``MAX_SIZE_CLASS``

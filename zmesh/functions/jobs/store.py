@@ -914,6 +914,7 @@ class JobStore(ABC):
             declined_by=(),
             is_cancelled_with_parent=False,
             concurrency_key="",
+            missing_function="",
             wakes_ms=0 if record.starts else record.start_ms,
         )
         return await self._admit(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)

@@ -68,6 +68,8 @@ class JobJournal:
         # This maps each of the job's store keys to the step stored there, oldest first. Keys of other data map to None.
         self.keys: dict[str, JobStep | None] = {}
         self._claim = claim
+        # Unlike ``JobRecord.crashes``, this count is not reset by a step that fails.
+        self.crashes_since_result = claim.record.crashes
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         # These are the encoded default values of the job's arguments (``JOB_DEFAULTS``), without ``FORMAT_6_GUARD``.
@@ -168,6 +170,8 @@ class JobJournal:
             self._claim.require_format_5()
         if needs_format_6(entry) or needs_chunks(write.value):
             self.require_format_6()
+        if entry.outcome is EntryOutcome.RESULT:
+            self.crashes_since_result = 0
         record = self._claim.record
         if record.crashes and entry.outcome is not EntryOutcome.OPEN:
             self._claim.update(crashes=0)

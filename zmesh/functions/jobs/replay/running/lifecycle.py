@@ -44,6 +44,7 @@ class Lifecycle:
         self.blocked_reason = ""
         self.loop = asyncio.get_running_loop()
         self.progressed_at = self.loop.time()
+        self.cancel_requested = asyncio.Event()
         self.cancel_delivered = asyncio.Event()
         self._tasks = tasks
         # ``_main`` runs the job's function. The tasks in ``_others`` run the job's steps and zmesh's background work.
@@ -71,6 +72,7 @@ class Lifecycle:
 
     def request_cancel(self) -> None:
         self._move_to(AttemptState.CANCEL_PENDING)
+        self.cancel_requested.set()
 
     def deliver_cancel(self) -> None:
         if self.state is AttemptState.CANCEL_PENDING:
