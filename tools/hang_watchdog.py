@@ -28,6 +28,7 @@ from zmesh.base.process.tracebacks import calling_frame, is_user_file
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_stack, frame_stack
+from zmesh.functions.jobs.replay.arguments import fix_arguments
 from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 from zmesh.node.own_record import REPLACEMENT_S
@@ -128,6 +129,8 @@ class HangWatchdog:
         for frame, _ in walk_stack(innermost):
             if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
                 return inf
+            if frame.f_code is fix_arguments.__code__:  # One argument that hangs a validator must not stop the queue.
+                deadline = self._ticked_at + MAX_BLOCK_S
             if label := read_label(frame.f_code.co_name):
                 can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
                 deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)

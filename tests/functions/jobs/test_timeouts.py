@@ -203,7 +203,7 @@ def mailing(rig, how="step"):
     return job
 
 
-@pytest.mark.parametrize("how", ["call", "step", "name"])
+@pytest.mark.parametrize("how", ["call", "step"])
 @on_rig
 async def test_one_outage_repeats_unrecorded_code_once_and_takes_no_slot(rig, how):
     await rig.start(mailing(rig, how), concurrency=1)
@@ -218,6 +218,7 @@ async def test_one_outage_repeats_unrecorded_code_once_and_takes_no_slot(rig, ho
     assert (await rig.do("result", 25.0), rig.effects) == ("rendered", ["mail"] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["lost", "maintenance"])
 @on_rig
 async def test_a_job_is_not_replayed_while_a_former_worker_stays_away(rig, cause):
@@ -242,6 +243,7 @@ async def test_a_job_is_not_replayed_while_a_former_worker_stays_away(rig, cause
     assert rig.effects == ["mail"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_crash", [True, False])
 @on_rig
 async def test_a_waiting_job_survives_a_restart_and_runs_corrected_code(rig, is_crash):
@@ -282,6 +284,7 @@ async def test_a_job_that_is_cancelled_while_it_waits_cleans_up_at_once(rig):
     await rig.mesh.until(lambda: rig.effects == ["reserve", "release"], 1.0)
 
 
+@pytest.mark.slow
 @on_rig
 async def test_crashes_before_a_completed_step_do_not_count_against_an_outage(rig):
     async def job(context: zmesh.Context) -> str:

@@ -66,7 +66,7 @@ def leak(mib: int) -> None:
 
 # No setting shortens the times of the default mode, so the application does that.
 DEFAULT_MODE = """
-import pdb, sys
+import dataclasses, pdb, sys
 from zmesh.tools import hang_watchdog
 hang_watchdog.HangWatchdog._is_strict = property(lambda self: False, lambda self, value: None)
 
@@ -75,6 +75,17 @@ async def slow(name: str) -> int:
     while not os.path.exists(name):
         time.sleep(0.05)
     return os.getpid()
+
+@dataclasses.dataclass
+class Order:
+    how: str
+
+    def __post_init__(self):
+        hang(self.how)
+
+@zmesh.function(durable=True)
+async def validated(order: Order) -> str:
+    return order.how
 
 @zmesh.function(durable=True, time_limit_s=1)
 async def limited() -> None:
@@ -239,6 +250,13 @@ def test_by_default_a_job_without_a_time_limit_is_interrupted_only_if_it_would_m
             other.event("banner")
             soon(lambda: mesh.remote("whoami")()[0].endswith("other"), "the other node gets no calls")
             assert_hung(mesh.remote("on_loop").spawn("sleep"), "time.sleep(1000)")
+
+
+@pytest.mark.slow
+def test_by_default_a_validator_that_hangs_fails_only_its_job(tmp_path: Path) -> None:
+    with serving(tmp_path, more_code=f"{DEFAULT_MODE}\nhang_watchdog.MAX_BLOCK_S = 1") as (_, mesh):
+        assert_hung(mesh.remote("validated").spawn({"how": "sleep"}), "time.sleep(1000)")
+        assert mesh.remote("validated").spawn({"how": "fine"}).result(timeout_s=PATIENCE_S) == "fine"
 
 
 @pytest.mark.slow
