@@ -1,4 +1,4 @@
-"""A step reads only a limited part of a large argument. A replay restores appended items, or blocks the job."""
+"""An argument of ordinary size is tracked in full. Of a larger one, a replay restores appended items, or blocks."""
 
 import asyncio
 import dataclasses
@@ -13,7 +13,13 @@ import pytest
 from tests.functions.jobs.test_changed_arguments import CALLS, Chat, recorded, replayed, say, start, watch_of
 from tests.functions.jobs.test_replay import on_rig
 from zmesh import JobState
-from zmesh.functions.jobs.replay.mutations.baselines import BYTES_PER_ITEM, MAX_ITEMS, MAX_OBJECTS
+from zmesh.functions.jobs.replay.mutations.baselines import (
+    BYTES_PER_ITEM,
+    MAX_ITEMS,
+    MAX_OBJECTS,
+    PARTIAL_ITEMS,
+    TrackedArgument,
+)
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.steps import Step
 from zmesh.functions.values.mismatch import warn_once
@@ -23,6 +29,8 @@ pytestmark = pytest.mark.computes
 
 MANY = MAX_ITEMS + 1
 MANY_BYTES = MANY * BYTES_PER_ITEM
+# Only a sample of a collection with this many objects is read.
+MANY_OBJECTS = PARTIAL_ITEMS + 1
 
 
 class Index:
@@ -36,12 +44,8 @@ class Corpus:
     notes: dict = dataclasses.field(default_factory=dict)
 
 
-def records(count=2 * MAX_OBJECTS):
+def records(count=MAX_OBJECTS // 2):
     return [{"number": number, "tags": []} for number in range(count)]
-
-
-def tree(size):
-    return [tree(size // 10) for _ in range(10)] if size >= 100 else []
 
 
 LARGE = {
@@ -56,7 +60,7 @@ LARGE = {
     "strings": lambda size: ["x" * size] * BYTES_PER_ITEM,
     "instance": Index,
     "dataclass": lambda size: Corpus(list(range(size))),
-    "nested": tree,
+    "nested": lambda size: [[[] for _ in range(100)] for _ in range(size // 500)],
 }
 
 
@@ -96,9 +100,33 @@ def cost_of_a_step(argument):
 @pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind == "nested")) for kind in LARGE])
 def test_the_cost_of_a_step_does_not_grow_with_an_unchanged_argument(kind):
     calls, allocated_bytes = cost_of_a_step(LARGE[kind](MANY))
-    more_calls, more_bytes = cost_of_a_step(LARGE[kind]((10 if kind == "nested" else 3) * MANY))
+    more_calls, more_bytes = cost_of_a_step(LARGE[kind](2 * MANY))
     assert more_calls < 1.3 * calls
     assert more_bytes < 1.3 * allocated_bytes + 50_000
+
+
+ORDINARY = {
+    "one record": (lambda: records(5000), lambda value: value[333]["tags"].append("a")),
+    "all records": (lambda: records(600), lambda value: [each.update(paid=True) for each in value]),
+    "one value": (lambda: dict(enumerate(records(600))), lambda value: value[37].update(paid=True)),
+    "set": (lambda: set(range(30_000)), lambda value: value.add(-1)),
+}
+
+
+@pytest.mark.parametrize("case", ORDINARY)
+def test_a_replay_restores_any_change_to_an_argument_of_ordinary_size(case):
+    make, change = ORDINARY[case]
+    value = make()
+    watch = watch_of(value)
+    change(value)
+    assert replayed(make(), watch.record(100_000)) == value != make()
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_an_argument_is_tracked_in_full_up_to_each_limit(excess):
+    rows = [[] for _ in range(15_999 + excess)]
+    for argument in rows + rows, [[0] * (149_999 + excess)], bytearray(32 * (150_000 + excess)):
+        assert TrackedArgument(argument).is_complete == (not excess)
 
 
 RESTORED = {
@@ -111,9 +139,8 @@ RESTORED = {
     "extended copy": (lambda: Chat([0] * MANY), lambda value: setattr(value, "messages", [*value.messages, 1])),
     "beside a large attribute": (lambda: Corpus(records(), {"a": [[]]}), lambda value: value.notes["a"][0].append(1)),
     "before a large attribute": (lambda: [{"a": [[]]}, records()], lambda value: value[0]["a"][0].append(1)),
-    "after all items": (lambda: [[2, 1], [0] * (MAX_ITEMS - 2)], lambda value: value[0].sort()),
-    "beside a large list": (lambda: [records(240), records(MANY)], lambda value: value[0][0]["tags"].append(1)),
-    "within the limit": (lambda: [[] for _ in range(MAX_OBJECTS - 1)], lambda value: value[0].append(1)),
+    "after all items": (lambda: [[0] * MANY, [2, 1], [0] * (PARTIAL_ITEMS - 3)], lambda value: value[1].sort()),
+    "beside a large list": (lambda: [records(240), records(MANY_OBJECTS)], lambda value: value[0][0]["tags"].append(1)),
 }
 
 
@@ -135,6 +162,21 @@ def test_a_large_argument_does_not_limit_another():
     assert second == first
 
 
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_an_ordinary_argument_is_tracked_in_full_if_a_large_one_contains_it(is_concurrent):
+    def watch(rows):
+        objects, large = WatchedObjects(None), {1: [rows, bytearray(MANY_BYTES)]}
+        if is_concurrent:
+            ArgumentWatch(objects, "", "", large, may_have_clients=False)
+        return ArgumentWatch(objects, "", "", {0: rows} | ({} if is_concurrent else large), may_have_clients=False)
+
+    first, second = ([*records(3), *range(PARTIAL_ITEMS)] for _ in range(2))
+    recording = watch(first)
+    first[1]["tags"].append("a")
+    watch(second).restore(recording.record(1000))
+    assert second == first
+
+
 def replace_first_key(value):
     del value[0]
     value.update(a=None, b=None)
@@ -148,8 +190,14 @@ UNRESTORABLE = {
     "new values": (lambda: dict.fromkeys(range(MANY)), lambda value: value.update(dict.fromkeys(value, 1))),
     "set": (lambda: set(range(MANY)), lambda value: value.add(MANY)),
     "array": (lambda: np.ones(MANY_BYTES // 8), lambda value: value[:MANY].fill(2)),
-    "records in a large list": (lambda: records(MANY), lambda value: [each["tags"].append("a") for each in value]),
-    "records in a large dict": (lambda: dict(enumerate(records(MANY))), lambda value: value[MANY - 1].clear()),
+    "records in a large list": (
+        lambda: records(MANY_OBJECTS),
+        lambda value: [each["tags"].append("a") for each in value],
+    ),
+    "records in a large dict": (
+        lambda: dict(enumerate(records(MANY_OBJECTS))),
+        lambda value: value[MANY_OBJECTS - 1].clear(),
+    ),
     "first record": (records, lambda value: value[0]["tags"].append("a")),
     "records": (records, lambda value: [each["tags"].append("a") for each in value[::50]]),
 }
@@ -168,9 +216,9 @@ def written_by_0_6(path, kind, sizes, edit, is_shared=False):
     return msgspec.msgpack.encode([bytes(16), [patch], is_shared, ""])
 
 
-@pytest.mark.parametrize("count", [2 * MAX_OBJECTS, MANY])
+@pytest.mark.parametrize("count", [MAX_OBJECTS, MANY])
 def test_a_stored_change_beyond_the_limits_is_restored(count):
-    value = [*records(2 * MAX_OBJECTS), *range(count - 2 * MAX_OBJECTS)]
+    value = [*records(), *range(count - MAX_OBJECTS)]
     replayed(value, written_by_0_6([0, 903, "tags"], "SEQUENCE", [0, 1], [["old", [0, 902]]]))
     assert value[903]["tags"][0] is value[902]
 
@@ -240,11 +288,11 @@ def test_concurrent_steps_with_one_id_are_still_told_apart_by_large_arguments(ma
 @on_rig
 async def test_a_job_resumes_with_what_its_steps_have_appended_to_a_long_list(rig, is_concurrent, caplog):
     async def program(context, messages):
-        history = [0] * MANY
+        history = [bytearray(MANY_BYTES), *[0] * PARTIAL_ITEMS]
         steps = (context.step_with(id=text)(say, history, text) for text in "abc")
         for step in [asyncio.gather(*steps)] if is_concurrent else steps:
             await step
-        messages += history[MANY:]
+        messages += history[PARTIAL_ITEMS + 1 :]
 
     warn_once.cache_clear()
     await start(rig, program)
@@ -262,7 +310,7 @@ async def test_a_job_is_blocked_if_a_step_has_changed_each_of_many_records(rig, 
             row["tags"].append("a")
 
     warn_once.cache_clear()
-    await start(rig, lambda context, _: context.step(tag_all, records(MAX_OBJECTS)))
+    await start(rig, lambda context, _: context.step(tag_all, records()))
     await rig.until(JobState.ASKING)
     assert "the argument rows of the step" in caplog.text
     await rig.restart()

@@ -68,6 +68,8 @@ def has_fields(cls: Any) -> bool:
 
 def has_contents(value: Any) -> bool:
     """An instance of an ordinary class has them only if all its attributes are data, unlike those of a client."""
+    if type(value) in (dict, list):  # the usual case, which is several times faster this way
+        return True
     kind = kind_of(value)
     if kind is ObjectKind.OTHER:
         return not callable(value) and hasattr(value, "__dict__") and is_data(contents_of(value))
@@ -92,11 +94,10 @@ def _names_of(cls: Any, descriptor: Any) -> tuple[str, ...]:
 
 def contents_of(value: Any) -> Contents:
     """A thread may be changing the value, so each container is copied in one call."""
-    kind = kind_of(value)
+    if type(value) is dict or (kind := kind_of(value)) is ObjectKind.MAPPING:
+        return dict(value)
     if kind is ObjectKind.SEQUENCE:
         return list(value)
-    if kind is ObjectKind.MAPPING:
-        return dict(value)
     if kind is ObjectKind.SET:
         return dict.fromkeys(value)
     if kind is ObjectKind.BUFFER:
@@ -105,8 +106,8 @@ def contents_of(value: Any) -> Contents:
     cls: Any = type(value)
     attributes = dict(getattr(value, "__dict__", {}))
     attributes.update((name, getattr(value, name, ABSENT)) for name in _names_of(cls, MemberDescriptorType))
-    caches = _names_of(cls, cached_property)
-    return {name: part for name, part in attributes.items() if part is not ABSENT and name not in ("__dict__", *caches)}
+    ignored = "__dict__", *_names_of(cls, cached_property)
+    return {name: part for name, part in attributes.items() if part is not ABSENT and name not in ignored}
 
 
 def _layout(buffer: Any) -> str:

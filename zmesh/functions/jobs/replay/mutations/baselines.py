@@ -19,14 +19,17 @@ from zmesh.functions.values.recording.contents import (
     kind_of,
 )
 
-# Each limit applies to one argument, and keeps its snapshots to some tens of milliseconds of the event loop.
-MAX_OBJECTS: Final = 500
-MAX_ITEMS: Final = 25_000
-# Copying and comparing this many bytes of a buffer takes about as long as one item of a list.
-BYTES_PER_ITEM: Final = 128
-# Of an argument that exceeds ``MAX_OBJECTS``, only this many objects are restored. The others serve as a sample.
+# An argument within both limits is tracked in full. They are generous, because a missed change is a wrong result.
+MAX_OBJECTS: Final = 16_000
+MAX_ITEMS: Final = 150_000
+# This many bytes of a buffer count as one item.
+BYTES_PER_ITEM: Final = 32
+# A larger argument is usually only read, so less time is spent on it.
+PARTIAL_OBJECTS: Final = 500
+PARTIAL_ITEMS: Final = 25_000
+# Of an argument that exceeds ``PARTIAL_OBJECTS``, only this many objects are restored. The others serve as a sample.
 RESTORED_OBJECTS: Final = 50
-# A collection that exceeds ``MAX_ITEMS`` is compared by its size and by a sample of this many items.
+# A collection that exceeds ``PARTIAL_ITEMS`` is compared by its size and by a sample of this many items.
 SAMPLE_ITEMS: Final = 64
 # This stands for the earlier contents of such a collection, if it has changed in another way than by appending.
 UNKNOWN: Final[Contents] = [ABSENT]
@@ -71,6 +74,12 @@ def _size_of(value: Any) -> int:
     return int(value.nbytes) if hasattr(value, "nbytes") else len(value)
 
 
+def _count_items(value: Any) -> int:
+    if type(value) in (dict, list):
+        return len(value)
+    return _size_of(value) // (BYTES_PER_ITEM if kind_of(value) is ObjectKind.BUFFER else 1)
+
+
 def _sample_of(value: Any, size: int) -> Contents:
     """Return some of the first ``size`` items, by key or index. Each read is one call, as in ``contents_of``."""
     if isinstance(value, list | tuple | bytearray):
@@ -96,22 +105,49 @@ def _first_items(value: Any, size: int) -> Contents:
 
 
 class TrackedArgument:
-    """The snapshots of the objects in one argument, as far as the limits allow.
-
-    Objects are read in the order of their rank: the Nth part of an object has N times its rank. This favors outer
-    objects and the latest messages of a chat, and keeps one large attribute from crowding out the others.
-    """
+    """The snapshots of the objects in one argument, as far as the limits allow."""
 
     def __init__(self, argument: Any) -> None:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
         # If a step changes one of these objects, it has probably changed untracked ones too.
         self.sampled: set[int] = set()
         self._seen: set[int] = set()
+        self.is_complete = self._read_all(argument)
+        if not self.is_complete:
+            self.baselines.clear()
+            self._read_part(argument)
+
+    def _read_all(self, argument: Any) -> bool:
+        """Read one level of nesting at a time. Return false before reading a level that exceeds a limit."""
+        parts = [argument]
         room = MAX_ITEMS
+        while parts:
+            level = {}
+            for part in parts:
+                if type(part) not in SCALARS and id(part) not in self.baselines and has_contents(part):
+                    level[id(part)] = part
+                    if len(self.baselines) + len(level) > MAX_OBJECTS:
+                        return False
+            room -= sum(map(_count_items, level.values()))
+            if room < 0:
+                return False
+            parts = []
+            for key, value in level.items():
+                contents = contents_of(value)
+                self.baselines[key] = Baseline(value, contents)
+                parts += contents.values() if isinstance(contents, dict) else contents
+        return True
+
+    def _read_part(self, argument: Any) -> None:
+        """Read objects in the order of their rank: the Nth part of an object has N times its rank.
+
+        This favors outer objects and a chat's latest messages, and keeps one large attribute from crowding out others.
+        """
+        room = PARTIAL_ITEMS
         # An entry says whether an object's parts are a sample. The rank of its next part and a tiebreaker follow, and
         # then its own rank and its remaining parts.
         queue = [(False, 1, 0, 1, self._mutable_parts([argument]))]
-        while queue and len(self._seen) <= MAX_OBJECTS:
+        while queue and len(self._seen) <= PARTIAL_OBJECTS:
             is_sample, rank, number, parent_rank, siblings = heappop(queue)
             value = next(siblings, None)
             if value is None:
@@ -120,7 +156,7 @@ class TrackedArgument:
             heappush(queue, (is_sample, rank + parent_rank, number, parent_rank, siblings))
             if not has_contents(value):
                 continue
-            items = _size_of(value) // (BYTES_PER_ITEM if kind_of(value) is ObjectKind.BUFFER else 1)
+            items = _count_items(value)
             fits = items <= max(room, SAMPLE_ITEMS)
             room -= items if fits else 0
             baseline = self.baselines[id(value)] = Baseline(value, contents_of(value) if fits else None)
@@ -131,7 +167,6 @@ class TrackedArgument:
         # Samples are read last. If the limit was reached before them, other objects have to serve as a sample.
         if queue and not min(queue)[0]:
             self.sampled.update(islice(self.baselines, RESTORED_OBJECTS, None))
-        self.is_complete = not queue and all(each.is_complete for each in self.baselines.values())
 
     def _mutable_parts(self, contents: Contents) -> Iterator[Any]:
         """Yield the last parts first, then some that are spread evenly from the start, and then all others."""

@@ -151,7 +151,8 @@ class ArgumentWatch:
         self._present: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
-        each_argument = [TrackedArgument(value) for value in arguments.values()]
+        # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
+        each_argument = sorted(map(TrackedArgument, arguments.values()), key=lambda each: each.is_complete)
         tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
         # A change to one of these objects is not restored, because it probably comes with untracked ones.
         self._sampled = tracked.keys() - {key for each in each_argument for key in each.baselines.keys() - each.sampled}
@@ -176,10 +177,13 @@ class ArgumentWatch:
         for path, value, is_optional in pending:
             if id(value) in found or not (id(value) in baselines or has_contents(value)):
                 continue
+            new = tracked.get(id(value)) if tracked else None
             if id(value) not in baselines:
-                new = (tracked or {}).get(id(value)) or Baseline(value, self._read(value))
+                new = new or Baseline(value, self._read(value))
                 new.is_optional = is_optional or (self._may_have_clients and not is_data(new.contents))
                 baselines[id(value)] = new
+            elif new is not None and new.is_complete:
+                baselines[id(value)].load()  # A concurrent step may have only a sample of it.
             baseline = baselines[id(value)]
             found[id(value)] = path, baseline
             if parts := objects_in(baseline.contents, followed):
@@ -243,16 +247,17 @@ class ArgumentWatch:
         this method then returns only a hash. The caller must get the changes from ``record`` later, when the job
         receives this step's result.
         """
-        is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
-        self.has_finished = True
-        return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
-
-    def record(self, room_bytes: int, problem: str = TOO_LARGE) -> bytes:
-        """Return the encoded changes to the arguments, or empty bytes if nothing has changed.
-
-        Changes that exceed ``room_bytes`` are replaced by their hash. ``problem`` is the error message for that case.
-        """
         changed = self._changed()
+        is_behind = any(watch.has_finished for each in changed for watch in each.watches)
+        self.has_finished = True
+        return self._encoded(changed, 0, NOT_YET) if is_behind else self._encoded(changed, room_bytes, TOO_LARGE)
+
+    def record(self, room_bytes: int) -> bytes:
+        """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
+        return self._encoded(self._changed(), room_bytes, TOO_LARGE)
+
+    def _encoded(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
+        """Changes that exceed ``room_bytes`` are replaced by their hash, with ``problem`` as the error message."""
         if not changed:
             return b""
         patches = self._patches(changed)
