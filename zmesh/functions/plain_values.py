@@ -1,7 +1,12 @@
-"""Checksums of arguments that ignore what is new in each attempt of a job: timestamps, random ids and credentials.
+"""Checksums of arguments that ignore what is new in each attempt of a job.
 
-They tell ``refund(17)`` from ``refund(42)``, and still recognize a prompt that contains the current time. Histories
-store these checksums, so a change to the patterns below can block running jobs.
+They tell ``refund(17)`` from ``refund(42)``, and still recognize a prompt that contains the current time:
+
+- A reading of a clock does not count, and neither does a value whose name says that it belongs to one request.
+- In prose and in chat messages, dates and random ids do not count either.
+- Anywhere else, an id or a date is data. If it was random after all, the job is blocked, and gets no wrong result.
+
+Histories store these checksums, so a change to the patterns below can block running jobs.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from enum import Enum, auto
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -31,44 +37,89 @@ MAX_WHOLE_PARTS: Final = 2000
 MAX_WHOLE_BYTES: Final = 256 * 1024
 # Of a larger value, it keeps this many parts, and this many items from each end of a string or an array.
 EXCERPT_LENGTH: Final = 100
+# A string with fewer words is a name, a path or an id, such as "Meeting room 14:30".
+MIN_PROSE_WORDS: Final = 3
+# A longer number under a name such as ``request_id`` comes from a clock or a random generator.
+MAX_SERIAL_DIGITS: Final = 6
 
 _MONTH: Final = r"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]*\.?"
+_WEEKDAY: Final = r"(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day"
 _DAY: Final = r"\d\d?(?:st|nd|rd|th)?"
 _DATE: Final = (
-    r"(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun),? )?"
-    rf"(?:\d{{4}}[-/]\d\d[-/]\d\d|\d\d?[-./]\d\d?[-./]\d{{4}}|\d\d/\d\d/\d\d|{_DAY}[- ]{_MONTH},?[- ]\d{{4}}"
-    rf"|{_MONTH} +{_DAY}(?:,? \d{{4}})?)"
-    r"|(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day"
+    rf"(?:(?:{_WEEKDAY}|Mon|Tue|Wed|Thu|Fri|Sat|Sun),? )?"
+    r"(?:\d{4}[-/._]\d\d[-/._]\d\d|\d\d?[-/._]\d\d?[-/._]\d{4}|\d\d/\d\d/\d\d"
+    rf"|{_DAY}[-/ ]{_MONTH},?[-/ ]\d{{4}}|{_MONTH} +{_DAY}(?:,? \d{{4}})?)"
 )
-# Without other text, a date or a time of day is data, such as the day of a booking.
-_APPOINTMENT: Final = re.compile(rf"{_DATE}|\d\d?:\d\d")
-# This is a time between 2023 and 2049, in seconds or a smaller unit. Whole seconds end in 2033, because ten digits that
-# begin with 2 can be a phone number.
-_UNIX_TIME: Final = re.compile(r"(?:1[7-9]|2[0-4](?=\d{8}\.?\d))\d{8}(?:\d{3}){0,3}(?:\.\d+)?")
-_VOLATILE_PATTERNS: Final = (
+_DATE_BEFORE_TIME: Final = rf"(?:{_DATE}|20\d\d[01]\d[0-3]\d)(?:,? at |, | - |[-T_ :.])?"
+_AFTER_TIME: Final = r"(?: ?[AaPp][Mm])?(?: ?[+-]\d\d:?\d\d|(?: [A-Z]{3,4})? 20\d\d(?![-/.]\d))?"
+_CLOCK_PATTERNS: Final = (
+    # The assertions exclude the parts of a MAC address.
+    rf"(?:{_DATE_BEFORE_TIME})?(?<!:\w\w:)[0-2]?\d:[0-5]\d:[0-5]\d(?!:\w\w\b)(?:[.,:]\d+)?{_AFTER_TIME}(?:,? {_DATE})?",
+    # Without colons, only the date tells a time from a version or a serial number.
+    rf"{_DATE_BEFORE_TIME}[0-2]\d[-._h]?[0-5]\d[-._m]?[0-5]\d(?:[-._,]?\d{{3}}(?:\d{{3}})?|\.\d+)?{_AFTER_TIME}",
+    r"datetime\.(?:datetime\(\d+, \d+, \d+, |time\()\d+(?:, \d+){2,3}",
+    # A Unix time between 2023 and 2049 is recognized if it is finer than seconds.
+    r"(?:1[7-9]|2[0-4])\d{8}(?:(?:\d{3}){0,3}\.\d+|(?:\d{3}){1,3})",
+)
+_PROSE_PATTERNS: Final = (
     # These are a UUID, and a random token of 8 or 16 bytes in hexadecimal.
     r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}",
     r"(?<![a-zA-Z])(?=\d*[a-f])(?:[0-9a-f]{16}){1,2}(?![a-zA-Z])",
+    *_CLOCK_PATTERNS,
     _DATE,
-    r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?[+-]\d\d:?\d\d| \d{4})?",
-    r"20\d{6}[T_-]?\d{6}",
-    _UNIX_TIME.pattern,
+    _WEEKDAY,
+    rf"\d\d?:\d\d{_AFTER_TIME}",
+    r"datetime\.(?:datetime|date|time)\(\d+(?:, \d+)+",
+    # Whole seconds end in 2033, because ten digits that begin with 2 can be a phone number.
+    r"1[7-9]\d{8}",
 )
-_VOLATILE: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_VOLATILE_PATTERNS)})(?!\d)", re.ASCII)
+_CLOCK: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_CLOCK_PATTERNS)})(?!\d)", re.ASCII)
+_VOLATILE_IN_PROSE: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_PROSE_PATTERNS)})(?!\d)", re.ASCII)
+# Chinese and Japanese have no spaces, so three of their characters count as a word.
+_WORD: Final = re.compile(r"(?<!\S)[^\W\d_]+(?:['\u2019][a-z]+)?[.,:;!?]?(?!\S)|[\u3040-\u9fff]{3}")
+
 # The value under such a name belongs to a process or to a single request.
 _VOLATILE_NAME: Final = re.compile(
     r"(?:.*[-_])?(?:(?:access|api|auth|idempotency|refresh|security|session)[-_]?(?:key|token)"
-    r"|assertion|authorization|client_secret|credential|nonce|password|sig|signature|timestamp)",
+    r"|assertion|authorization|client_secret|credential|nonce|password|sig|signature|timestamp)"
+    r"|(?:created|generated|requested|sent|started|updated)[-_]?at|current[-_]?time|now|ts|traceparent",
     re.IGNORECASE,
 )
+# Only a few prefixes are allowed, because a ``pull_request_id`` is data.
+_REQUEST_ID_NAME: Final = re.compile(
+    r"(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
+)
+_ID_NAME: Final = re.compile(r"(?:.*[-_])?(?:id|ID)s?|.*[a-z]I[dD]s?")
+_PROMPT_NAME: Final = re.compile(r"(?:.*_)?(?:prompt|instructions)")
+_MESSAGE_MODULES: Final = (
+    "langchain_core.messages",
+    "pydantic_ai.messages",
+    "openai.types.chat",
+    "openai.types.responses",
+)
+# A message of LangChain or an item of OpenAI's Responses API has such a type instead of a role.
+_MESSAGE_TYPES: Final = ("human", "ai", "system", "tool", "function_call", "function_call_output", "reasoning")
+_MESSAGE_BODIES: Final = ("content", "parts", "text", "tool_calls", "call_id", "summary")
 
 
-def plain_checksum(key: int | str, value: object) -> int:
-    """Return the checksum of an argument. ``key`` is its position or its name."""
+class _Place(Enum):
+    """Where a value is, which decides how much of it counts."""
+
+    ID = auto()
+    DATA = auto()
+    PROMPT = auto()
+    MESSAGE = auto()
+
+
+def plain_checksum(key: int | str, value: object, name: str = "") -> int:
+    """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position."""
+    if _is_volatile(name, value, _Place.DATA):
+        return WILDCARD
     try:
-        return int.from_bytes(hashlib.blake2b(canonical((key, _plain(value))), digest_size=8).digest())
+        form = canonical((key, _plain(value, _place_under(name, _Place.DATA))))
     except (Mismatch, RecursionError):
         return WILDCARD
+    return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
 
 
 def abridged(value: object) -> object:
@@ -116,26 +167,73 @@ def agree(checksums: Sequence[int], others: Sequence[int]) -> bool:
     )
 
 
-def is_volatile_name(name: object) -> bool:
-    return isinstance(name, str) and _VOLATILE_NAME.fullmatch(name) is not None
+def _is_volatile(name: object, value: object, place: _Place) -> bool:
+    """Whether the name of a field says that its value is new in each attempt."""
+    if not isinstance(name, str):
+        return False
+    if _REQUEST_ID_NAME.fullmatch(name) or (place is _Place.MESSAGE and _ID_NAME.fullmatch(name)):
+        # A serial number is not random, as in ``approve(request_id=17)``. A query has its values in lists.
+        only = value[0] if isinstance(value, list) and len(value) == 1 else value
+        if isinstance(only, str):
+            return not (only.isdecimal() and len(only) <= MAX_SERIAL_DIGITS)
+        return not (isinstance(only, int) and only < 10**MAX_SERIAL_DIGITS)
+    return _VOLATILE_NAME.fullmatch(name) is not None
 
 
-def _plain(value: Any) -> Any:
+def _place_under(name: object, place: _Place) -> _Place:
+    if place in (_Place.PROMPT, _Place.MESSAGE) or not isinstance(name, str):
+        return place
+    if _PROMPT_NAME.fullmatch(name):
+        return _Place.PROMPT
+    return _Place.ID if _ID_NAME.fullmatch(name) else _Place.DATA
+
+
+def _plain(value: Any, place: _Place) -> Any:
+    is_prose = place in (_Place.PROMPT, _Place.MESSAGE)
     if isinstance(value, str):
-        is_data = _APPOINTMENT.fullmatch(value)
-        return value if is_data else _VOLATILE.sub("", value[: 2 * MAX_TEXT_CHARS])[:MAX_TEXT_CHARS]
-    if isinstance(value, datetime.datetime | uuid.UUID):
-        return ""
+        return _plain_text(value, place)
+    if isinstance(value, uuid.UUID):
+        return "" if is_prose else value
+    if isinstance(value, datetime.datetime | datetime.time):
+        # A whole minute is an appointment. A clock practically never returns one.
+        return "" if is_prose or value.second or value.microsecond else value
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
-        return "" if _UNIX_TIME.fullmatch(str(value)) else value
+        pattern = _VOLATILE_IN_PROSE if is_prose else _CLOCK
+        return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
     if isinstance(value, AbstractSet):
-        return sorted(canonical(_plain(member)) for member in value)
+        return sorted(canonical(_plain(member, place)) for member in value)
     if isinstance(value, Mapping):
-        return sorted(canonical(_plain(item)) for item in value.items() if not is_volatile_name(item[0]))
+        return _plain_fields(value, _Place.MESSAGE if _is_message(value) else place)
     fields = _fields_without_defaults(value)
     if fields is not None:
-        return type(value).__name__.partition("[")[0], _plain(fields)
-    return [_plain(item) for item in value] if isinstance(value, list | tuple | deque) else value
+        is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
+        is_message = is_of_framework or _is_message(fields_of(value) or fields)
+        return type(value).__name__.partition("[")[0], _plain_fields(fields, _Place.MESSAGE if is_message else place)
+    return [_plain(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
+
+
+def _plain_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
+    return sorted(
+        canonical((_plain(name, place), _plain(value, _place_under(name, place))))
+        for name, value in fields.items()
+        if not _is_volatile(name, value, place)
+    )
+
+
+def _plain_text(text: str, place: _Place) -> str:
+    if place is _Place.ID:
+        return text[:MAX_TEXT_CHARS]
+    start = text[: 2 * MAX_TEXT_CHARS]
+    as_prose = _VOLATILE_IN_PROSE.sub("", start)
+    is_data = place is _Place.DATA and len(list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))) < MIN_PROSE_WORDS
+    return (_CLOCK.sub("", start) if is_data and as_prose != start else as_prose)[:MAX_TEXT_CHARS]
+
+
+def _is_message(fields: Mapping[Any, Any]) -> bool:
+    """Whether these are the fields of a chat message. A role alone may be that of an employee."""
+    kind = fields.get("type")
+    has_role = "role" in fields or (isinstance(kind, str) and kind in _MESSAGE_TYPES)
+    return has_role and any(name in fields for name in _MESSAGE_BODIES)
 
 
 def _fields_without_defaults(value: Any) -> dict[str, Any] | None:

@@ -21,7 +21,7 @@ from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
-from zmesh.functions.plain_values import WILDCARD, abridged, is_volatile_name, plain_checksum
+from zmesh.functions.plain_values import WILDCARD, abridged, plain_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.mismatch import warn_once
 from zmesh.functions.values.recording.canonical import canonical, qualified_name
@@ -193,8 +193,8 @@ class Step:
         for name, value, form in sorted(data, key=lambda each: str(positions.get(each[0], each[0]))):
             if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
                 is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
-                is_ignored = is_large or is_volatile_name(name) or is_in_use(value)
-                checksums[name] = WILDCARD if is_ignored else plain_checksum(positions.get(name, name), value)
+                is_ignored = is_large or is_in_use(value)
+                checksums[name] = WILDCARD if is_ignored else plain_checksum(positions.get(name, name), value, name)
         return checksums
 
     @property

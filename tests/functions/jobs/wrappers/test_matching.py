@@ -35,23 +35,25 @@ def tool(rig, item, *arguments, **keywords):
     return zmesh.as_step(act)(None, *arguments, **keywords)
 
 
-async def request(rig, item, url, **options):
+async def request(rig, item, url, host="127.0.0.1", **options):
     transport = zmesh.step_transport(httpx.MockTransport(lambda _: httpx.Response(200, text=rig.tell(item))))
-    return (await httpx.AsyncClient(transport=transport).post(f"http://127.0.0.1{url}", **options)).text
+    return (await httpx.AsyncClient(transport=transport).post(f"http://{host}{url}", **options)).text
 
 
 PLAIN = {
     "argument": lambda rig, item: tool(rig, item, item, now(rig)),
     "keyword": lambda rig, item: tool(rig, item, **{item: 1}),
     "path": lambda rig, item: request(rig, item, f"/orders/{IDS[item]}", json={"prompt": now(rig)}),
-    "port": lambda rig, item: request(rig, item, f":{ord(item)}/orders"),
+    "port": lambda rig, item: request(rig, item, f":{ord(item)}/orders", host="shop.test"),
+    "uuid": lambda rig, item: tool(rig, item, IDS[item], request_id=f"r{rig.restarts}"),
+    "input": lambda rig, item: request(rig, item, "/refunds", json={"order": IDS[item], "input": "broken"}),
     "query": lambda rig, item: request(rig, item, "/", params={"order": item, "access_token": rig.restarts}),
     "json": lambda rig, item: request(rig, item, "/", json={"jsonrpc": 2, "id": rig.restarts, "order": item}),
     "form": lambda rig, item: request(rig, item, "/", data={"order": item, "at": now(rig)}),
 }
 # A replay cannot tell these calls apart by their plain arguments.
 LENIENT = {
-    "uuid": lambda rig, item: tool(rig, item, IDS[item]),
+    "uuid": lambda rig, item: tool(rig, item, f"Refund the order {IDS[item]}."),
     "prompt": lambda rig, item: request(rig, item, "/chat", json={"prompt": item}),
 }
 
@@ -82,7 +84,8 @@ async def test_a_call_with_other_plain_arguments_blocks_the_job_until_it_is_unbl
     await begin(rig, calling(rig, PLAIN[kind], "a", "b"))
     await rig.restart(calling(rig, PLAIN[kind], "b", "a"))
     obstacle = (await rig.until(JobState.BLOCKED)).obstacle
-    part = {"argument": "*1", "keyword": "b", "port": "the path", "json": "the body", "form": "the body"}
+    part = {"argument": "*1", "keyword": "b", "uuid": "*1"} | dict.fromkeys(("json", "form", "input"), "the body")
+    assert len(obstacle) < 200
     assert (f"The calls differ in {part.get(kind, f'the {kind}')}." in obstacle, rig.effects) == (True, ["a"])
     await rig.do("unblock")
     await rig.until(JobState.ASKING)
@@ -110,10 +113,21 @@ async def test_a_job_is_blocked_when_a_call_proves_that_an_earlier_one_got_its_r
     assert (await rig.do("result", 10.0), rig.effects) == ("ba", ["a", "b"])
 
 
+CHANGING = {
+    "prompt": LENIENT["prompt"],
+    "model": lambda rig, item: request(rig, item, "/", json={"model": item, "input": item, "user": IDS[item]}),
+    "bedrock": lambda rig, item: request(rig, item, "/", json={"messages": [], "system": item}),
+    "gemini": lambda rig, item: request(rig, item, "/", json={"contents": [], "systemInstruction": item}),
+    "field": lambda rig, item: request(rig, item, "/refunds", json={"order": 17, "input": item}),
+    "port": lambda rig, item: request(rig, item, f":{ord(item)}/orders"),
+}
+
+
+@pytest.mark.parametrize("kind", CHANGING)
 @on_rig
-async def test_a_changed_prompt_blocks_no_job(rig):
-    await begin(rig, calling(rig, LENIENT["prompt"], "a"))
-    await rig.restart(calling(rig, LENIENT["prompt"], "b"))
+async def test_a_changed_prompt_or_local_port_blocks_no_job(rig, kind):
+    await begin(rig, calling(rig, CHANGING[kind], "a"))
+    await rig.restart(calling(rig, CHANGING[kind], "b"))
     assert (await rig.finish(), rig.effects) == ("a", ["a"])
 
 
@@ -197,10 +211,10 @@ async def test_a_retry_gives_a_failed_call_its_own_key_and_not_the_result_of_the
 
 
 @on_rig
-async def test_a_retry_does_not_give_a_failed_call_the_result_of_one_with_another_uuid(rig):
+async def test_a_retry_does_not_give_a_failed_call_the_result_of_one_with_another_uuid_in_its_prompt(rig):
     @zmesh.as_step
-    def refund(order: str) -> str:
-        return rig.refuse(order, 1 if order == IDS["a"] else 0)
+    def refund(prompt: str) -> str:
+        return rig.refuse(prompt, 1 if prompt == IDS["a"] else 0)
 
     async def job() -> list[str]:
         try:

@@ -759,8 +759,9 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
         if paths and recorded.checksums:
             difference = f"The calls differ in {', '.join(paths):.150}. "
             if new.call.binding:
-                difference += "Record the model's replies, and log in with a client that records nothing. "
-            elif not new.call.fingerprint:
+                advice = "Get what differs from a step, or unblock the job to run the new call"
+                return f"the job's history has {expected}. {difference}{advice}"
+            if not new.call.fingerprint:
                 with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
                 difference += (
                     f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "

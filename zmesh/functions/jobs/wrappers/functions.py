@@ -30,8 +30,8 @@ def as_step(function: Any, /) -> Any:
 
         agent = Agent(model, tools=[zmesh.as_step(search), zmesh.as_step(mesh.remote(weather))])
 
-    A replay matches the step by the function's name and its arguments, but ignores timestamps, UUIDs and clients in
-    them. Instances in its result keep their classes, even without an annotation. Outside a job, nothing is recorded.
+    A replay matches the step by the function's name and its arguments, but ignores timestamps, message ids and clients.
+    Instances in its result keep their classes, even without an annotation. Outside a job, nothing is recorded.
 
     Args:
         function: A sync or async function, or a remote. If its first parameter is a ``zmesh.Context``, zmesh supplies

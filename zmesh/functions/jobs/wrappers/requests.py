@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -12,9 +13,15 @@ import msgspec
 
 from zmesh.functions.plain_values import plain_checksum
 from zmesh.functions.steps import MAX_COMPARED_BYTES, Step
+from zmesh.registry.discovery.addresses import is_loopback
 
 # The APIs of models take the prompt in a field with one of these names.
 PROMPT_FIELDS: Final = frozenset(("messages", "prompt", "contents", "input", "inputs", "inputText"))
+# Beside a prompt, such a field shows that a request goes to a model. Bedrock and Gemini name the model in the path.
+MODEL_FIELD: Final = re.compile(
+    r"model|anthropic_version|max_tokens|max_gen_len|(inference|tool|generation|textGeneration)Config"
+    r"|system_?[iI]nstruction"
+)
 
 
 class RequestStep(Step):
@@ -26,29 +33,37 @@ class RequestStep(Step):
     def __init__(self, send: Callable[[bytes], Any], request: Any, step_id: str) -> None:
         super().__init__(send, (hashlib.sha256(request.url.raw_path + request.content).digest(),), {}, step_id)
         url = request.url
-        fields = _fields_of(request)
+        fields, prompt = _split_body(request)
         self._checksums = {
-            # The path is passed as bytes, so that an id in it always counts.
-            "the path": plain_checksum("path", (url.port, url.raw_path.partition(b"?")[0])),
+            # A local server often gets another port when it restarts.
+            "the port": plain_checksum("port", None if is_loopback(url.host) else url.port),
+            # The path is passed as bytes, so that all of it counts.
+            "the path": plain_checksum("path", url.raw_path.partition(b"?")[0]),
             "the query": plain_checksum("query", parse_qs(url.query.decode("latin-1"), keep_blank_values=True)),
-            "the body": plain_checksum("body", request.content.decode("latin-1") if fields is None else fields),
+            "the body": plain_checksum("body", fields),
+            "the prompt": plain_checksum("prompt", prompt),
         }
-        self.binding = len(self._checksums) - 1 if fields is None else len(self._checksums)
+        self.binding = len(self._checksums) - 1
 
     def checksums(self, _is_in_use: Callable[[object], bool]) -> dict[str, int]:
         return self._checksums
 
 
-def _fields_of(request: Any) -> Any:
-    """Return the data in the body of a request, or None if the body has a prompt or an unknown type."""
+def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the data in the body of a request, and the part that may change. For a model, that is the whole body."""
+    whole = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
-        return None
+        return None, whole
     fields = None
     if request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
         fields = parse_qs(request.content.decode("latin-1"), keep_blank_values=True)
     with suppress(ValueError, RecursionError):
         fields = msgspec.json.decode(request.content, type=dict | list)
-    if isinstance(fields, dict) and "jsonrpc" in fields:
+    if not isinstance(fields, dict):
+        return fields, whole if fields is None else {}
+    if "jsonrpc" in fields:
         # Each process counts its own calls.
         fields.pop("id", None)
-    return None if isinstance(fields, dict) and not PROMPT_FIELDS.isdisjoint(fields) else fields
+    prompt = {name: fields.pop(name) for name in PROMPT_FIELDS.intersection(fields)}
+    is_for_model = any(map(MODEL_FIELD.fullmatch, fields)) or fields.keys() <= {"system", "tools"}
+    return (None, whole) if prompt and is_for_model else (fields, prompt)
