@@ -68,6 +68,7 @@ def is_alike(*values):
         lambda time: {"request_id": f"r{time.minute}", "X-Trace-Id": random_id(time), "runId": random_id(time).int},
         lambda time: [{"role": "user", "content": f"{time:%x}", "id": f"m{time.minute}", "by": random_id(time)}],
         lambda time: [{"type": "function_call", "call_id": "c", "id": f"fc_{time.minute}"}],
+        lambda time: [{"kind": "request", "parts": [], "timestamp": None, "conversation_id": random_id(time)}],
         lambda time: [of_framework("langchain_core.messages.base", content="Hi", id=str(random_id(time)))],
         lambda time: {"X-Amz-Signature": time.minute, "apiKey": time.minute},
         lambda time: f"{time} {'text ' * MAX_TEXT_CHARS}",

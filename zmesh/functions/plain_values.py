@@ -73,8 +73,10 @@ _PROSE_PATTERNS: Final = (
     # Whole seconds end in 2033, because ten digits that begin with 2 can be a phone number.
     r"1[7-9]\d{8}",
 )
-_CLOCK: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_CLOCK_PATTERNS)})(?!\d)", re.ASCII)
-_VOLATILE_IN_PROSE: Final = re.compile(rf"(?<!\d)(?:{'|'.join(_PROSE_PATTERNS)})(?!\d)", re.ASCII)
+# The lookahead rejects most positions before each pattern is tried.
+_START: Final = r"(?<!\d)(?=[\dA-Z]|[a-f][\da-fA-F]{3}|datetime)"
+_CLOCK: Final = re.compile(rf"{_START}(?:{'|'.join(_CLOCK_PATTERNS)})(?!\d)", re.ASCII)
+_VOLATILE_IN_PROSE: Final = re.compile(rf"{_START}(?:{'|'.join(_PROSE_PATTERNS)})(?!\d)", re.ASCII)
 # Chinese and Japanese have no spaces, so three of their characters count as a word.
 _WORD: Final = re.compile(r"(?<!\S)[^\W\d_]+(?:['\u2019][a-z]+)?[.,:;!?]?(?!\S)|[\u3040-\u9fff]{3}")
 
@@ -87,7 +89,7 @@ _VOLATILE_NAME: Final = re.compile(
 )
 # Only a few prefixes are allowed, because a ``pull_request_id`` is data.
 _REQUEST_ID_NAME: Final = re.compile(
-    r"(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
+    r"_*(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
 )
 _ID_NAME: Final = re.compile(r"(?:.*[-_])?(?:id|ID)s?|.*[a-z]I[dD]s?")
 _PROMPT_NAME: Final = re.compile(r"(?:.*_)?(?:prompt|instructions)")
@@ -232,7 +234,9 @@ def _plain_text(text: str, place: _Place) -> str:
 def _is_message(fields: Mapping[Any, Any]) -> bool:
     """Whether these are the fields of a chat message. A role alone may be that of an employee."""
     kind = fields.get("type")
-    has_role = "role" in fields or (isinstance(kind, str) and kind in _MESSAGE_TYPES)
+    # A message of pydantic-ai has its roles in its parts.
+    has_role = "role" in fields or ("kind" in fields and "parts" in fields and "timestamp" in fields)
+    has_role = has_role or (isinstance(kind, str) and kind in _MESSAGE_TYPES)
     return has_role and any(name in fields for name in _MESSAGE_BODIES)
 
 

@@ -54,7 +54,7 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     whole = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
         return None, whole
-    fields = None
+    fields: Any = None
     if request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
         fields = parse_qs(request.content.decode("latin-1"), keep_blank_values=True)
     with suppress(ValueError, RecursionError):
