@@ -113,12 +113,12 @@ class _Place(Enum):
     MESSAGE = auto()
 
 
-def plain_checksum(key: int | str, value: object, name: str = "") -> int:
+def plain_checksum(key: int | str, value: object, name: str = "", *, as_prose: bool = False) -> int:
     """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position."""
     if _is_volatile(name, value, _Place.DATA):
         return WILDCARD
     try:
-        form = canonical((key, _plain(value, _place_under(name, _Place.DATA))))
+        form = canonical((key, _plain(value, _Place.PROMPT if as_prose else _place_under(name, _Place.DATA))))
     except (Mismatch, RecursionError):
         return WILDCARD
     return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())

@@ -194,7 +194,11 @@ class Step:
             if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
                 is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
                 is_ignored = is_large or is_in_use(value)
-                checksums[name] = WILDCARD if is_ignored else plain_checksum(positions.get(name, name), value, name)
+                # Users choose an id because the arguments have random ids, so those must not count anywhere.
+                key = positions.get(name, name)
+                checksums[name] = (
+                    WILDCARD if is_ignored else plain_checksum(key, value, name, as_prose=self._has_chosen_id)
+                )
         return checksums
 
     @property
