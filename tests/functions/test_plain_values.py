@@ -132,6 +132,14 @@ def test_other_values_count(values):
     assert not is_alike(*values)
 
 
+def test_a_value_that_is_compared_as_prose_may_have_random_ids_and_floats():
+    first, same, other = (
+        plain_checksum(0, [order, uuid.uuid4(), seconds / 3], as_prose=True)
+        for order, seconds in [(1.5, 1), (1.5, 2), (2.5, 2)]
+    )
+    assert first == same != other
+
+
 def test_a_new_field_with_a_default_does_not_count():
     assert is_alike(Message("a"), dataclasses.make_dataclass("Message", ["text"])("a"))
     assert is_alike(Point(1), namedtuple("Point", "x")(1))  # noqa: PYI024  # as above

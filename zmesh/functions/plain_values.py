@@ -199,6 +199,9 @@ def _plain(value: Any, place: _Place) -> Any:
     if isinstance(value, datetime.datetime | datetime.time):
         # A whole minute is an appointment. A clock practically never returns one.
         return "" if is_prose or value.second or value.microsecond else value
+    if type(value) is float and place is _Place.PROMPT and round(value, 6) != value:
+        # So many decimals can come from a monotonic clock or a random generator.
+        return ""
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
         pattern = _VOLATILE_IN_PROSE if is_prose else _CLOCK
         return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
