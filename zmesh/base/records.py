@@ -14,12 +14,12 @@ from __future__ import annotations
 import enum
 import hashlib
 import re
-from functools import cached_property
 from typing import Annotated, Final, Protocol, TypedDict, Unpack
 
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.caching import cached_property
 from zmesh.base.model import is_store_node
 from zmesh.base.public import exported_from
 

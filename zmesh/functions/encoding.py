@@ -12,12 +12,13 @@ import re
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 
+from zmesh.base.caching import cached_property
 from zmesh.base.lazy import load_small
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from

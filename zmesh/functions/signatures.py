@@ -8,7 +8,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from importlib import import_module
 from types import UnionType
 from typing import Annotated, Any, Final
@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec.structs import asdict
 
+from zmesh.base.caching import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of

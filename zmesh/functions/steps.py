@@ -11,10 +11,11 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from zmesh.base.caching import cached_property
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.introspection.proxies import FunctionProxy

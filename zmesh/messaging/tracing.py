@@ -17,11 +17,12 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache, cached_property, lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec import Struct
 
+from zmesh.base.caching import cached_property
 from zmesh.base.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
 from zmesh.base.model import AgentMessage, Capability
 from zmesh.base.version import __version__

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property  # noqa: TID251  # to recognize those of users
 from typing import Any
 
 from msgspec import DecodeError, Raw, msgpack

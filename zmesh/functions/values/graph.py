@@ -11,13 +11,13 @@ import enum
 import sys
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import cached_property
 from itertools import chain, repeat
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zmesh.base.caching import cached_property
 from zmesh.functions.values.constraints import Constraint
 from zmesh.functions.values.mismatch import Step
 

@@ -16,7 +16,6 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from itertools import chain, count
 from pathlib import Path
 from typing import Final
@@ -28,6 +27,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import SigningKey
 
+from zmesh.base.caching import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once

@@ -12,12 +12,12 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
 from itertools import chain
 from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.caching import cached_property
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST
 

@@ -19,11 +19,11 @@ import sys
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cached_property
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zmesh.base.caching import cached_property
 from zmesh.functions.values import arrays, classes, wire
 from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
 from zmesh.functions.values.loading import Loader, new_instance
