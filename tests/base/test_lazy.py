@@ -71,6 +71,21 @@ def test_both_processes_can_use_a_module_that_zmesh_imported_during_a_fork(
     assert run(PROGRAM.format(imports=imports, statement=statement), tmp_path) == ("True\nTrue\n", "")
 
 
+def test_a_fork_in_the_middle_of_the_import_of_logging_leaves_its_lock_free(tmp_path: Path) -> None:
+    imports = """if True:
+        import zmesh
+
+        def pause(frame, event, _):
+            if frame.f_code.co_name == "LogRecord":  # The module has registered its hooks, and has no root logger yet.
+                is_importing.set()
+                is_forking.wait()
+
+        threading.settrace(pause)
+    """
+    program = PROGRAM.format(imports=imports, statement="import logging")
+    assert run(program, tmp_path) == ("True\nTrue\n", "")
+
+
 def test_a_fork_does_not_wait_for_an_import_of_the_users_code(tmp_path: Path) -> None:
     program = """if True:
         import os, sys, threading, time, zmesh

@@ -88,8 +88,6 @@ _held_during_fork: Final = ExitStack()
 
 def _wait_for_imports() -> None:
     """Wait until no other thread imports for zmesh, and keep them from starting until the fork is over."""
-    if _IS_LOGGING_LATER:
-        _release(_lock_of_logging())  # An import needs it to create a logger.
     deadline = time.monotonic() + FORK_WAIT_S
     while not _lock_imports(is_overdue=time.monotonic() > deadline):
         time.sleep(FORK_POLL_S)
@@ -100,6 +98,10 @@ def _wait_for_imports() -> None:
 
 def _lock_imports(*, is_overdue: bool) -> bool:
     """Take the locks in the order in which an import does. Returns False, and holds none, if the fork must wait."""
+    if _IS_LOGGING_LATER:
+        # An import needs this lock to create a logger, and so does the rest of the import of ``logging`` itself. Each
+        # try releases it, because a module is briefly missing from ``sys.modules`` at the end of its import.
+        _release(getattr(sys.modules.get("logging"), "_lock", None))
     with ExitStack() as locks:
         if _loading.acquire(timeout=FORK_POLL_S):
             locks.callback(_loading.release)
