@@ -12,11 +12,10 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     limits.py       size limits of the wire protocol
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter
-    caching.py      a cached_property that is safe during a fork
     decoders.py     MessagePack decoders that are built on first use
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
-    lazy.py         deferred imports, which keep the start of a program short
+    lazy.py         deferred imports and cached properties, which keep the start of a program short
     moved.py        former module paths, so that pickles of earlier releases still load
     version.py      the version of zmesh
     http/           HTTP clients for etcd and Consul

@@ -1,4 +1,4 @@
-"""Imports for the parts of the library that are loaded when they are first used.
+"""Modules and values that are loaded or computed when they are first used, even while another thread forks.
 
 A child that is forked while another thread imports a module inherits the module's lock, and would wait for it for ever.
 So a fork waits until no other thread imports anything for zmesh. It sees that in the stacks of the threads, which
@@ -6,6 +6,7 @@ covers ``load``, every ``import`` statement in a function, and the imports that 
 """
 
 import _imp
+import functools
 import gc
 import os
 import sys
@@ -13,10 +14,9 @@ import threading
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
-from functools import cache
 from importlib import import_module
 from types import FrameType, ModuleType
-from typing import Any, Final, ForwardRef
+from typing import TYPE_CHECKING, Any, Final, ForwardRef
 
 from zmesh.base.process.tracebacks import is_user_file
 
@@ -26,6 +26,22 @@ FORK_POLL_S: Final = 0.002
 
 _loading = threading.RLock()
 
+if TYPE_CHECKING:
+    from functools import cached_property as cached_property  # noqa: TID251  # type checkers know it
+else:
+
+    class cached_property(functools.cached_property):  # noqa: N801, TID251  # it replaces that class
+        """A cached property without a lock, as Python has it since 3.12.
+
+        In Python 3.11, all instances share one lock for each such property, and a forked child can inherit it.
+        """
+
+        def __get__(self, instance: object, owner: type | None = None) -> Any:
+            if instance is None:
+                return self
+            # If two threads compute the value at once, both get the first result.
+            return vars(instance).setdefault(self.attrname, self.func(instance))
+
 
 def load(name: str) -> ModuleType:
     """Import a large module. Imports make little garbage, and looking for it would take a seventh of their time."""
@@ -33,7 +49,7 @@ def load(name: str) -> ModuleType:
         return _without_collector(name)
 
 
-@cache
+@functools.cache
 def load_small(name: str) -> ModuleType:
     """``load`` for frequent calls: only the first one takes a lock."""
     return load(name)

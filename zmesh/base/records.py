@@ -19,7 +19,7 @@ from typing import Annotated, Final, Protocol, TypedDict, Unpack
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.model import is_store_node
 from zmesh.base.public import exported_from
 

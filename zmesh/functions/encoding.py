@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 
-from zmesh.base.caching import cached_property
-from zmesh.base.lazy import load_small
+from zmesh.base.lazy import cached_property, load_small
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError

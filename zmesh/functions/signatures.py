@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec.structs import asdict
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of

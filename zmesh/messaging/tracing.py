@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec import Struct
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
 from zmesh.base.model import AgentMessage, Capability
 from zmesh.base.version import __version__

@@ -8,7 +8,7 @@ import re
 from inspect import Parameter
 from typing import Annotated, Any, Final, Self
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.functions.callee import Callee
 from zmesh.functions.values.references import Schema, copied, referenced_name, subschemas
 

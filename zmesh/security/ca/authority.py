@@ -27,7 +27,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import SigningKey
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once

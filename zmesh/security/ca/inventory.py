@@ -16,8 +16,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.base.caching import cached_property
 from zmesh.base.config import nearest
+from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.ca.authority import Authority, AuthorityStore

@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST
 

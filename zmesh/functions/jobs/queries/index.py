@@ -12,7 +12,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter

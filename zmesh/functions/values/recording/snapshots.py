@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 from zmesh.functions.values import arrays, classes, wire
 from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
 from zmesh.functions.values.loading import Loader, new_instance

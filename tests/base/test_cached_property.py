@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.tools.programs import PATIENCE_S
-from zmesh.base.caching import cached_property
+from zmesh.base.lazy import cached_property
 
 
 class Lazy:
