@@ -172,6 +172,12 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_observers: bool = False  # it serves observers of groups, and answers AskTopics
     busy_limit_s: Count = 0  # how long it may be silent while its port accepts, if it ``serves_functions``
     serves_functions: bool = False  # or has done so: calls and jobs may outlast their function's agent
+    protocol_revision: Count = 0  # the newest protocols that it speaks: 7 since version 0.7, and 0 before
+
+    @property
+    def is_revision_7(self) -> bool:
+        """Whether the node speaks the protocols of version 0.7. Earlier nodes are served in the old ways."""
+        return self.protocol_revision >= 7
 
     @property
     def is_truncated(self) -> bool:
