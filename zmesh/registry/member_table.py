@@ -190,6 +190,9 @@ class MeshMemberTable:
         """The parameters are those of ``Registry``."""
         self.nodes: dict[str, ListedNode] = {}  # by name, in the order in which they were first seen
         self.own: ListedNode | None = None
+        # The version grows whenever a node is added, changed or removed, so that periodic checks can cache what they
+        # derive from all members. Changes of this node's own agents do not count.
+        self.version = 0
         self.index = AgentIndex()
         self.thread = LoopThread(asyncio._get_running_loop())
         self._last_heard_ms = last_heard_ms
@@ -309,7 +312,7 @@ class MeshMemberTable:
         node = ListedNode(record, host, fingerprint, is_self=True)
         self.own = node
         self.nodes[record.node_id] = node
-        self._up = None
+        self._note_change()
         self._emit(self._event(node, RegistryEventKind.NODE_JOINED))
 
     def update_self(self, record: NodeRecord) -> None:
@@ -317,7 +320,7 @@ class MeshMemberTable:
         node = self.nodes[record.node_id]
         old = node.record
         node.record = replace(record, agents=())
-        self._up = None
+        self._note_change()
         if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_moved=old.introduction_port != record.introduction_port)
@@ -342,7 +345,7 @@ class MeshMemberTable:
         has_moved = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
         node.record = replace(record, agents=())  # each agent has an event of its own, below
-        self._up = None
+        self._note_change()
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
@@ -376,19 +379,21 @@ class MeshMemberTable:
         """List a dead node as one that has left, because it was revoked or forgotten: nobody expects it back."""
         if self.is_gone(node_id):
             self.nodes[node_id].has_left = True
+            self._note_change()
 
     def forget_agents(self, node_id: str) -> None:
         """Remove the agents of a node until it returns, because messages for it are no longer held."""
         node = self.nodes.get(node_id)
         if node is not None:
             node.routable = False
+            self._note_change()
             self._replace_agents(node, ())
 
     def forget(self, node_id: str) -> None:
         """Remove a node that has been gone for a long time."""
         self.forget_agents(node_id)
         node = self.nodes.pop(node_id, None)
-        self._up = None
+        self._note_change()
         if node is not None:
             self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
 
@@ -397,6 +402,10 @@ class MeshMemberTable:
         self._events.close()
         self._is_closed = True
         self._changed.set()
+
+    def _note_change(self) -> None:
+        self.version += 1
+        self._up = None
 
     def _replace_agents(
         self, node: ListedNode, agents: tuple[AgentRecord, ...], has_moved: bool = False, has_restarted: bool = False
