@@ -370,15 +370,20 @@ class Coordination(Locks):
     def _watch_nodes_once(self) -> None:
         if not self._is_watching_nodes:
             self._is_watching_nodes = True
-            self._links.on_disconnected.append(self._nodes_changed)
+            self._links.on_disconnected.append(self._node_changed)
             self._runtime.tasks.supervise("monitoring of singleton hosts", self._watch_nodes)
 
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
             if event.kind in LIVENESS_EVENTS:
-                self._nodes_changed()
+                self._node_changed(event.node.node_id)
 
-    def _nodes_changed(self, _node_id: str = "") -> None:
+    def _node_changed(self, node_id: str) -> None:
+        """Most nodes of a large mesh are no hosts or workers, and their changes must not cause a check of those."""
+        if self._processes.note_change(node_id):
+            self._nodes_changed()
+
+    def _nodes_changed(self) -> None:
         for singleton in self._singletons.values():
             singleton.nodes_changed()
         for keyed in self._keyed.values():

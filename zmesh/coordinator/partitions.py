@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.base.model import MeshStatus, MissingNode
+from zmesh.base.model import MeshStatus, MissingNode, NodeStatus
 from zmesh.base.records import MemberEvent, MemberEventKind
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.event_stream import EventStream
@@ -158,9 +158,10 @@ class Partitions:
         return now if self._detector.silent or has_majority is False else inf
 
     def _sees_other_machines(self) -> bool:
-        up = [record for record in self._registry.records_up() if not record.client]
-        own = next((record.machine for record in up if record.node_id == self._runtime.node_id), "")
-        return any(record.machine != own for record in up)
+        table = self._registry.table
+        own = "" if table.own is None or table.own.record.client else table.own.record.machine
+        up = (node.record for node in table.nodes.values() if node.liveness is NodeStatus.ACTIVE)
+        return any(record.machine != own and not record.client for record in up)
 
     def close(self) -> None:
         """End all watches, because the node leaves."""

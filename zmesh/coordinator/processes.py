@@ -34,6 +34,13 @@ class ProcessDirectory:
         self._on_healed = on_healed
         self._may_be_busy = may_be_busy
         self._is_healing = False
+        self._asked_about: set[str] = set()  # the nodes, since their last change
+
+    def note_change(self, node_id: str) -> bool:
+        """Return whether an answer about this node may be outdated now. Whoever still cares then asks again."""
+        was_asked = node_id in self._asked_about
+        self._asked_about.discard(node_id)
+        return was_asked
 
     def own(self) -> str:
         """The name of this process."""
@@ -50,6 +57,7 @@ class ProcessDirectory:
         closed, has most likely ended, unless it is busy: TCP also closes a connection whose receiver reads nothing.
         """
         name, _, incarnation = process.partition(" ")
+        self._asked_about.add(name)
         current = self._registry.incarnation_of(name)
         if not current or str(current) != incarnation:
             return bool(current)
@@ -59,7 +67,7 @@ class ProcessDirectory:
 
     def is_up(self, process: str) -> bool:
         """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
-        return self._knows_node_of(process) and not self.is_gone(process)
+        return not self.is_gone(process) and self._knows_node_of(process)
 
     def is_unknown(self, process: str) -> bool:
         """Whether this node has never heard of the process's node, although it is not cut off."""

@@ -22,7 +22,6 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
 from typing import Any, Final, Protocol, TypeVar
 
 from zmesh.base.backoff import Backoff
@@ -38,7 +37,7 @@ from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, Usa
 from zmesh.state.api.locks import Lock, checked_lock_name, checked_lock_ttl
 from zmesh.state.protocol.kv_store import GRACE, Delete, KeyValue, Put, Txn
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, RELEASE_S, StrongStore, change, holder, queue_position
+from zmesh.state.strong.store import ANSWER_S, RELEASE_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
 
@@ -278,15 +277,14 @@ class Singleton:
         self._settling: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
-        self._is_to_clear = False
+        self._predecessor: KeyValue | None = None  # while this node waits in the queue
         self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pause_s = FAILURE_BACKOFF.first_s
         self._recovering: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
         """Return the node that runs the task, or is about to. Raises ``MinorityPartition``."""
-        waiting, _ = await self._store.items(self._queue, ANSWER_S)
-        first = holder(waiting)
+        first = await self._store.holder(self._queue, ANSWER_S)
         return None if first is None else node_of(first)
 
     async def stop(self) -> None:
@@ -338,10 +336,13 @@ class Singleton:
         """
         await self._is_known
 
-    def _on_queued(self, error: NetworkError | None = None) -> None:
-        if error is None:
-            self._report_blocked("")
-            self.nodes_changed()
+    def _on_queued(self, predecessor: KeyValue | None) -> None:
+        self._predecessor = predecessor
+        self._report_blocked("")
+        self.nodes_changed()
+        self._mark_known()
+
+    def _mark_known(self, error: NetworkError | None = None) -> None:
         if not self._is_known.done():
             if isinstance(error, Refused | UsageError):
                 self._is_known.set_exception(error)
@@ -368,9 +369,10 @@ class Singleton:
                 if self._is_known.done():
                     await retry.pause(error)
                 else:  # the caller is still waiting, and gets a refusal as an exception
-                    self._on_queued(error)
+                    self._mark_known(error)
                     await asyncio.sleep(RETRY_S)
             finally:
+                self._predecessor = None
                 await finished(term.release())
             if failure is None:
                 self._pause_s = FAILURE_BACKOFF.first_s
@@ -378,33 +380,27 @@ class Singleton:
                 await self._back_off(failure)
 
     def nodes_changed(self) -> None:
-        """Internal. Remove dead nodes from the queue, because nodes have died, restarted or returned."""
-        self._is_to_clear = True
-        if self._task is not None and not self.is_running and (self._clearing is None or self._clearing.done()):
+        """Internal. Remove this node's predecessor from the queue if it is dead. The one before it is checked next."""
+        if self._task is not None and (self._clearing is None or self._clearing.done()) and self._dead_predecessor():
             self._clearing = self._tasks.spawn(self._clear(), f"queue for {self.name}")
 
-    async def _clear(self) -> None:
-        while self._is_to_clear:
-            self._is_to_clear = False
-            with suppress(NetworkError):  # after a refusal the leases expire
-                await retry_until_available(self._remove_dead_entries, backoff=STEADY_BACKOFF)
+    def _dead_predecessor(self) -> KeyValue | None:
+        entry = self._predecessor
+        return entry if entry is not None and self._is_gone(process_of(entry)) else None
 
-    async def _remove_dead_entries(self) -> None:
-        """Remove those at the front, and those just before this node: no event says when they reach the front."""
-        waiting, _ = await self._store.items(self._queue, ANSWER_S)
-        entries = sorted(waiting, key=queue_position)
-        own = self._own()
-        own_at = max((at for at, entry in enumerate(entries) if process_of(entry) == own), default=0)
-        dead = {
-            entry.lease: process_of(entry)
-            for row in (entries, entries[:own_at][::-1])
-            for entry in takewhile(lambda entry: self._is_gone(process_of(entry)), row)
-        }
-        for lease, process in dead.items():
+    async def _clear(self) -> None:
+        with suppress(NetworkError):  # after a refusal the leases expire
+            await retry_until_available(self._remove_dead_predecessors, backoff=STEADY_BACKOFF)
+
+    async def _remove_dead_predecessors(self) -> None:
+        while entry := self._dead_predecessor():
+            process = process_of(entry)
             logger.info(
                 "the process %s has exited, and is no longer a candidate to run the singleton %s", process, self.name
             )
-            await self._store.revoke(lease, ANSWER_S)
+            await self._store.revoke(entry.lease, ANSWER_S)
+            if self._predecessor is entry:
+                self._predecessor = None
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""

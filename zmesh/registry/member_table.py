@@ -193,6 +193,7 @@ class MeshMemberTable:
         # The version grows whenever a node is added, changed or removed, so that periodic checks can cache what they
         # derive from all members. Changes of this node's own agents do not count.
         self.version = 0
+        self.on_change: list[Callable[[str], None]] = []  # They get the name of the node that has raised the version.
         self.index = AgentIndex()
         self.thread = LoopThread(asyncio._get_running_loop())
         self._last_heard_ms = last_heard_ms
@@ -312,7 +313,7 @@ class MeshMemberTable:
         node = ListedNode(record, host, fingerprint, is_self=True)
         self.own = node
         self.nodes[record.node_id] = node
-        self._note_change()
+        self._note_change(node)
         self._emit(self._event(node, RegistryEventKind.NODE_JOINED))
 
     def update_self(self, record: NodeRecord) -> None:
@@ -320,7 +321,7 @@ class MeshMemberTable:
         node = self.nodes[record.node_id]
         old = node.record
         node.record = replace(record, agents=())
-        self._note_change()
+        self._note_change(node)
         if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_moved=old.introduction_port != record.introduction_port)
@@ -345,7 +346,7 @@ class MeshMemberTable:
         has_moved = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
         node.record = replace(record, agents=())  # each agent has an event of its own, below
-        self._note_change()
+        self._note_change(node)
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
@@ -379,22 +380,22 @@ class MeshMemberTable:
         """List a dead node as one that has left, because it was revoked or forgotten: nobody expects it back."""
         if self.is_gone(node_id):
             self.nodes[node_id].has_left = True
-            self._note_change()
+            self._note_change(self.nodes[node_id])
 
     def forget_agents(self, node_id: str) -> None:
         """Remove the agents of a node until it returns, because messages for it are no longer held."""
         node = self.nodes.get(node_id)
         if node is not None:
             node.routable = False
-            self._note_change()
+            self._note_change(node)
             self._replace_agents(node, ())
 
     def forget(self, node_id: str) -> None:
         """Remove a node that has been gone for a long time."""
         self.forget_agents(node_id)
         node = self.nodes.pop(node_id, None)
-        self._note_change()
         if node is not None:
+            self._note_change(node)
             self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
 
     def close(self) -> None:
@@ -403,9 +404,11 @@ class MeshMemberTable:
         self._is_closed = True
         self._changed.set()
 
-    def _note_change(self) -> None:
+    def _note_change(self, node: ListedNode) -> None:
         self.version += 1
         self._up = None
+        for notify in self.on_change:
+            notify(node.record.node_id)
 
     def _replace_agents(
         self, node: ListedNode, agents: tuple[AgentRecord, ...], has_moved: bool = False, has_restarted: bool = False

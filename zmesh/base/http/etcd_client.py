@@ -643,6 +643,9 @@ class RangeRequest(_Request):
     limit: int = 0
     revision: int = 0  # 0: the latest
     keys_only: bool = False
+    sort_order: str = "NONE"
+    sort_target: str = "KEY"
+    max_create_revision: int = 0  # 0: no limit
 
 
 class PutRequest(_Request):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Final, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, Self
 
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.state.api.strong_keys import Fence
+
+if TYPE_CHECKING:
+    from zmesh.state.protocol.kv_store import KeyValue
 
 TTL_S: Final = 10.0
 IN_USE: Final = "this lock object is already held or being acquired: create a separate object for each holder"
@@ -37,7 +40,7 @@ class LockSettings(NamedTuple):
     ttl_s: float
     timeout_s: float | None
     value: bytes
-    queued: Callable[[], object]
+    queued: Callable[[KeyValue | None], object]
     validity_s: float
 
 
@@ -79,10 +82,10 @@ class Lock:
         ttl_s: float,
         timeout_s: float | None,
         value: bytes,
-        queued: Callable[[], object] = lambda: None,
+        queued: Callable[[KeyValue | None], object] = lambda _predecessor: None,
         trust_s: float = inf,
     ) -> None:
-        """Internal. ``queued`` is called each time this object has entered the queue.
+        """Internal. ``queued`` gets this object's predecessor in the queue, or None, whenever that may be new.
 
         The holder relies on the lock for ``trust_s`` after each renewal, but never longer than its lease lasts.
         """

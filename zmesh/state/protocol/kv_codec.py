@@ -19,10 +19,12 @@ from zmesh.state.protocol.kv_store import (
     MAX_OPERATIONS,
     MAX_TTL_MS,
     VALUE_BYTES,
+    AgeRange,
     Command,
     Compare,
     CompareTarget,
     ExpireLeases,
+    Get,
     GrantLease,
     KeyValue,
     Number,
@@ -30,6 +32,7 @@ from zmesh.state.protocol.kv_store import (
     Piece,
     Put,
     Range,
+    Read,
     Result,
     SessionCommand,
     Txn,
@@ -138,6 +141,22 @@ def decode_request(data: bytes) -> Command:
     if isinstance(command, ExpireLeases):
         raise ProtocolViolation("malformed_strong", "only the Raft leader can expire a lease")
     return command
+
+
+class _ReadTxn(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """A ``Txn`` that only reads."""
+
+    compares: tuple[()]
+    then: Annotated[tuple[Get | AgeRange, ...], Meta(max_length=MAX_OPERATIONS)]
+    else_: tuple[()] = ()
+
+
+_reads_decoder: Final = LateDecoder(_ReadTxn)
+
+
+def decode_reads(data: bytes) -> tuple[Read, ...]:
+    """Decode a transaction of ``SubmitReads``. Raises ``ProtocolViolation``, also if it compares or writes."""
+    return _decoded(_reads_decoder.decode, data).then
 
 
 def _check_operands(compares: tuple[Compare, ...]) -> None:

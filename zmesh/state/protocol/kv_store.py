@@ -12,7 +12,7 @@ import operator
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, nlargest, nsmallest
 from operator import attrgetter
 from typing import Annotated, Any, Final
 
@@ -96,6 +96,24 @@ class Range(Struct, array_like=True, frozen=True, gc=False, tag=3):
     prefix: _Prefix
     after: _Prefix = ""
     limit: Annotated[int, Meta(ge=1, le=RANGE_LIMIT)] = RANGE_LIMIT
+
+
+class AgeRange(Range, frozen=True):
+    """Read ``count`` keys with a prefix: the oldest ones, or the youngest ones that were created up to a revision.
+
+    It is encoded as a ``Range`` with two more elements. Only the leader decodes those, and only in reads that bypass
+    the log, so all versions apply the log alike. A leader before version 0.7 answers as for the ``Range``.
+    """
+
+    count: Annotated[int, Meta(ge=0, le=RANGE_LIMIT)] = 0  # With 0, this is a plain ``Range``.
+    created_by: Number = 0  # With 0, the oldest keys are read.
+
+    def select(self, items: Iterable[KeyValue]) -> list[KeyValue]:
+        """Choose the requested keys from those with the prefix. The oldest, or the youngest, comes first."""
+        age = attrgetter("create_revision")
+        if self.created_by:
+            return nlargest(self.count, (item for item in items if item.create_revision <= self.created_by), age)
+        return nsmallest(self.count, items, age)
 
 
 Read = Get | Range
@@ -505,7 +523,8 @@ class Items:
 
     def _find_all(self, read: Range, room: int) -> tuple[ReadResult, int]:
         found: list[KeyValue] = []
-        for item in map(self.now.__getitem__, self._order.under(read.prefix, read.after)):
+        items = map(self.now.__getitem__, self._order.under(read.prefix, read.after))
+        for item in read.select(items) if isinstance(read, AgeRange) and read.count else items:
             size = _item_size(item)
             if size > room or len(found) >= read.limit:
                 return ReadResult(tuple(found), True), room

@@ -154,7 +154,7 @@ class QuorumMonitor:
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, or another one runs the replica with its name."""
         placement = self._placement.current
-        return node_id in placement.hosts or any(record.node_id == node_id for record in placement.records)
+        return node_id in placement.hosts or node_id in placement.up
 
     def informants(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
@@ -192,9 +192,10 @@ class QuorumMonitor:
         """
         if not self._peers.is_complete():
             return False
-        up = self._registry.records_up()
-        own = next(record for record in up if record.node_id == self._own)
-        oldest_ms = min(record.incarnation for record in up if record.machine == own.machine)
+        placement = self._placement.current
+        own = placement.up[self._own]
+        near = (own, *placement.on_machine_of(own).values())
+        oldest_ms = min(record.incarnation for record in near if record.machine == own.machine)
         return self._clock() - self._began_at + (own.incarnation - oldest_ms) / 1000 > MEETING_S
 
     @property
@@ -341,7 +342,7 @@ class QuorumMonitor:
         self._is_checking = False
         self._check_at = self._clock() + CHECK_S
         self._has_failed = isinstance(answer.exception(), MinorityPartition)
-        if not self._has_failed and not any(record.voters for record in self._registry.records_up()):
+        if not self._has_failed and not self._placement.current.has_leader:
             self.voters = ()  # the leader is of an earlier version, and may have changed them
 
     def _save_voters_soon(self) -> None:

@@ -57,6 +57,7 @@ from zmesh.state.protocol.chunks import owner_of
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
 from zmesh.state.protocol.kv_store import (
     GRACE,
+    AgeRange,
     Compare,
     CompareTarget,
     Delete,
@@ -284,7 +285,13 @@ class EtcdStore(StrongStore):
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
-        return await self.transact(Txn((), reads), timeout_s)
+        done = await self.transact(Txn((), reads), timeout_s)
+        # etcd sets ``more`` whenever the range has further keys, although an ``AgeRange`` has asked for no more.
+        answers = tuple(
+            ReadResult(found.items, False) if isinstance(read, AgeRange) and isinstance(found, ReadResult) else found
+            for read, found in zip(reads, done.answers, strict=False)
+        )
+        return TxnDone(done.succeeded, done.revision, answers)
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
         await self._fail_for_absence()
@@ -619,9 +626,13 @@ class KeySpace:
         first, end = self.span(read)
         if read.after:
             first = max(first, self._full(read.after) + b"\0")
-        return EtcdRequestOp(
-            request_range=RangeRequest(first, end, limit=min(read.limit, PAGE_KEYS), revision=revision),
-        )
+        request = RangeRequest(first, end, limit=min(read.limit, PAGE_KEYS), revision=revision)
+        if isinstance(read, AgeRange):
+            request.limit = read.count
+            request.sort_order = "DESCEND" if read.created_by else "ASCEND"
+            request.sort_target = "CREATE"
+            request.max_create_revision = read.created_by
+        return EtcdRequestOp(request_range=request)
 
     def span(self, read: Read) -> tuple[bytes, bytes]:
         """The first key of a range, and the key after its last. For a single key, the second is empty."""

@@ -262,7 +262,7 @@ class ReplicaHost:
             return
         self._scan(placement, own, self._settings.storage)
         primary = self.primary
-        is_led = any(record.voters for record in placement.nodes.values()) or bool(primary and primary.standing[1])
+        is_led = placement.has_leader or bool(primary and primary.standing[1])
         self._leaderless_since = inf if is_led else min(self._leaderless_since, now)
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
@@ -302,8 +302,7 @@ class ReplicaHost:
             # A node may create a replica and release it between two scans. ``placement.hosts`` then looks unchanged,
             # but ``record.version`` has increased.
             (name, record.incarnation, record.version)
-            for name, record in placement.nodes.items()
-            if record.machine == own.machine or machine_of(name) == machine_of(self._own)
+            for name, record in placement.on_machine_of(own).items()
         ]
         if (near, placement.hosts) != self._scanned_for:
             # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.

@@ -7,11 +7,11 @@ the replica is the *host*. Each host lists its replicas in its membership record
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from zmesh.base.model import is_store_node
+from zmesh.base.model import NodeStatus, is_store_node
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
@@ -21,28 +21,78 @@ from zmesh.state.strong.voters import VoterPlan
 
 
 class ReplicaPlacement:
-    """A snapshot of which node runs each Raft replica, built from the membership records of the live nodes."""
+    """Which node runs each Raft replica, according to the membership records of the live nodes.
 
-    def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
-        self.records = records
-        self.nodes = {record.node_id: record for record in records if not record.client}
+    Every message of the store needs this, and a large mesh changes all the time. So ``update`` takes one record, and
+    only ``possible_members`` and ``candidates`` look at all nodes.
+    """
+
+    def __init__(self, records: Iterable[NodeRecord], access: AccessControl) -> None:
+        self.up: dict[str, NodeRecord] = {}
+        self.nodes: dict[str, NodeRecord] = {}  # the same without clients
+        # These nodes announce a replica, the voters or a Raft group.
+        self.involved: dict[str, NodeRecord] = {}
+        self._access = access
+        self._earlier_versions: set[str] = set()
+        self._by_machine: dict[str, dict[str, NodeRecord]] = {}  # by the name of a machine, and also by its id
+        self.find_hosts()
+        for record in records:
+            self.update(record.node_id, record)
+
+    def update(self, node_id: str, record: NodeRecord | None) -> None:
+        """Take a node's new record, or None if the node is not up."""
+        before = self.nodes.get(node_id)
+        node = None if record is None or record.client else record
+        _set_or_delete(self.up, node_id, record)
+        _set_or_delete(self.nodes, node_id, node)
+        self._earlier_versions.discard(node_id)
+        for machine in _machine_keys(before) if before is not None else ():
+            del self._by_machine[machine][node_id]
+            if not self._by_machine[machine]:
+                del self._by_machine[machine]
+        if node is not None:
+            if node.replicas is None:
+                self._earlier_versions.add(node_id)
+            for machine in _machine_keys(node):
+                self._by_machine.setdefault(machine, {})[node_id] = node
+        is_involved = node is not None and bool(_replicas_of(node) or node.voters or node.strong_group)
+        if is_involved or node_id in self.involved:
+            _set_or_delete(self.involved, node_id, node if is_involved else None)
+            self.find_hosts()
+
+    def find_hosts(self) -> None:
+        """Work out where the replicas run. Call this when the policy has changed."""
+        access = self._access
         # These nodes report that an operator has recovered the Raft store after a loss of quorum. Only nodes that are
         # allowed to hold a replica are trusted to report this.
         self.recovered = [
             record
-            for record in self.nodes.values()
+            for record in self.involved.values()
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
-        self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
         # This maps each Raft replica to the nodes that claim to run it. There is normally one, but two can overlap
         # briefly when the replica moves.
         self.hosts: dict[str, tuple[str, ...]] = {}
-        for record in self.nodes.values():
+        for record in self.involved.values():
             for member in _replicas_of(record):
                 if _may_list(record, member, access):
                     self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
         listed = map(self._record_as, self.hosts)
         self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
+
+    @property
+    def has_earlier_versions(self) -> bool:
+        return bool(self._earlier_versions)
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether a node claims to lead. A leader of an earlier version makes no such claim."""
+        return any(record.voters for record in self.involved.values())
+
+    def on_machine_of(self, record: NodeRecord) -> dict[str, NodeRecord]:
+        """Return the nodes that have the same machine name or the same machine id as ``record``."""
+        by_name, by_id = (self._by_machine.get(machine, {}) for machine in _machine_keys(record))
+        return by_name | by_id
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
         """Return the nodes that run the replica ``member``. If none does, return the node that owns its files."""
@@ -81,8 +131,7 @@ class ReplicaPlacement:
 
     def has_heir(self, member: str) -> bool:
         """Whether any live node on the same machine could take over the replica ``member``."""
-        machine = machine_of(member)
-        return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
+        return any(may_take_over(record, member) for record in self._by_machine.get(machine_of(member), {}).values())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
         """Return a sort key for a node as the host of the replica ``member``. A lower key is better.
@@ -150,23 +199,35 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Caches the ``ReplicaPlacement``, which every message needs, until a membership record or the policy changes."""
+    """Keeps a ``ReplicaPlacement`` in step with the member table and the policy."""
 
     def __init__(self, registry: Registry, access: AccessControl) -> None:
-        self._registry = registry
-        self._access = access
-        self._placement = ReplicaPlacement([], access)
-        access.on_policy.append(self._forget)
+        self.current = ReplicaPlacement(registry.records_up(), access)
+        self.version = 0  # It grows with each change, so that results can be cached.
+        self._table = registry.table
+        registry.table.on_change.append(self._node_changed)
+        access.on_policy.append(self._policy_changed)
 
-    def _forget(self) -> None:
-        self._placement = ReplicaPlacement([], self._access)
+    def _node_changed(self, node_id: str) -> None:
+        node = self._table.nodes.get(node_id)
+        self.current.update(node_id, node.record if node is not None and node.liveness is NodeStatus.ACTIVE else None)
+        self.version += 1
 
-    @property
-    def current(self) -> ReplicaPlacement:
-        records = self._registry.records_up()
-        if records != self._placement.records:
-            self._placement = ReplicaPlacement(records, self._access)
-        return self._placement
+    def _policy_changed(self) -> None:
+        self.current.find_hosts()
+        self.version += 1
+
+
+def _set_or_delete(records: dict[str, NodeRecord], node_id: str, record: NodeRecord | None) -> None:
+    if record is None:
+        records.pop(node_id, None)
+    else:
+        records[node_id] = record
+
+
+def _machine_keys(record: NodeRecord) -> tuple[str, str]:
+    """The name and the id of a node's machine. The id gets a slash, which no machine's name has."""
+    return machine_of(record.node_id), f"/{record.machine}"
 
 
 def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from msgspec import Raw
 
@@ -45,6 +45,7 @@ from zmesh.state.protocol.kv_codec import (
     WatchBroken,
     WatchKeys,
     decode_command,
+    decode_reads,
     decode_request,
     encode_command,
     encode_raft,
@@ -53,7 +54,6 @@ from zmesh.state.protocol.kv_codec import (
 from zmesh.state.protocol.kv_store import (
     Command,
     Compacted,
-    Delete,
     ExpireLeases,
     Get,
     GrantLease,
@@ -62,15 +62,12 @@ from zmesh.state.protocol.kv_store import (
     LeaseGranted,
     LeasesEnded,
     LeaseTimers,
-    Operation,
-    Put,
     Range,
     Read,
     ReadResult,
     Result,
     SessionCommand,
     StoreSnapshot,
-    Txn,
     TxnDone,
     Watchers,
     load_snapshot,
@@ -719,7 +716,6 @@ def _answer(readers: Iterable[Readable], is_readable: bool) -> None:
 
 # -- answers to other nodes --------------------------------------------------------------------------------------------
 
-WRITES: Final = frozenset({Put, Delete})
 MAX_WATCHES: Final = 50_000  # of one node at one member: about 50 MB
 # how long there must be no leader before watches are moved to other members; most elections are shorter
 ALONE_S: Final = 2.0
@@ -781,7 +777,7 @@ class StrongServer:
         self._open_replica.pending.propose(message.commands, settled)
 
     def _ask(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
-        reads = [_reads_of(data) for data in message.reads]
+        reads = [decode_reads(data) for data in message.reads]
 
         def readable(is_readable: bool) -> None:
             if is_readable:
@@ -990,19 +986,6 @@ def _within_window(results: Sequence[Result]) -> list[object]:
         kept.append(Raw(b"%s%d" % (DEFERRED, size)) if size and room <= 0 else result)
         room -= size
     return kept
-
-
-def _reads_of(data: bytes) -> tuple[Read, ...]:
-    command = decode_request(data)
-    if not isinstance(command, Txn) or command.compares or command.else_:
-        raise ProtocolViolation("malformed_strong", "malformed Raft read request")
-    if not _are_reads(command.then):
-        raise ProtocolViolation("malformed_strong", "a Raft read request contains a write")
-    return command.then
-
-
-def _are_reads(operations: tuple[Operation, ...]) -> TypeGuard[tuple[Read, ...]]:
-    return WRITES.isdisjoint(map(type, operations))
 
 
 EVERYTHING = Range("")

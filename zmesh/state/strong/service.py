@@ -67,6 +67,7 @@ from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
+    SHORTLIST,
     VOTERS_PREFIX,
     AvailableNode,
     VoterPlan,
@@ -74,6 +75,7 @@ from zmesh.state.strong.voters import (
     VoterSettings,
     available_nodes,
     relayed_members,
+    shortlist,
 )
 
 logger = logging.getLogger("zmesh.strong")
@@ -154,6 +156,8 @@ class StrongService:
         self._sought = 0
         self._voter_plan = VoterPlan()  # as this node has last read it
         self._placement = PlacementCache(registry, access)
+        self._available_nodes: list[AvailableNode] = []
+        self._available_inputs: object = None  # from which those were computed
         self._announced_replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), self.part, b""
         self._access = access
         self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
@@ -284,12 +288,21 @@ class StrongService:
         return [node for node in nodes if self._may_hold(node.name)]
 
     def _available(self) -> list[AvailableNode]:
-        """Those from which the leader chooses: one for each machine."""
+        """Those from which the leader chooses: one for each machine, and in a large mesh only the best."""
+        placement = self._placement.current
+        if not self._host.hosted and len(placement.nodes) > SHORTLIST:
+            # This node cannot become the leader before it has a replica, so it need not follow the other candidates.
+            return self._available_of(placement.member_records())
         replica = self.replica
         members = replica.status().configuration.members if replica is not None else ()
         voters = self._quorum_monitor.voters
-        may_hold = self._access.may_replicate_state
-        return self._available_of(self._placement.current.candidates(voters, members, self._voter_plan, may_hold))
+        inputs = self._placement.version, voters, members, self._voter_plan
+        if inputs != self._available_inputs:
+            self._available_inputs = inputs
+            records = placement.candidates(voters, members, self._voter_plan, self._access.may_replicate_state)
+            pinned = {*voters, *members, *placement.hosts}
+            self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_plan, self._may_hold)
+        return self._available_nodes
 
     def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
         return available_nodes(records, self._quorum_monitor.voters, self._is_direct)
@@ -403,7 +416,7 @@ class StrongService:
         self._send(node_id, message)
 
     def _knows_refusals(self, node_id: str) -> bool:
-        return any(record.node_id == node_id and record.has_policies for record in self._registry.records_up())
+        return node_id in self._placement.current.up and self._registry.table.supports_policies(node_id)
 
     def _answer_as_non_member(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
@@ -484,7 +497,7 @@ class StrongService:
         self._host.node_changed(node_id)
         self._requests.node_restarted(node_id)
         self._watches.node_lost(node_id)
-        is_up = any(record.node_id == node_id for record in self._registry.records_up())
+        is_up = node_id in self._placement.current.up
         for hosted in self._host.hosted.values():
             hosted.server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
 
@@ -614,7 +627,7 @@ class StrongService:
 
     def _leaders_for_watches(self) -> list[str]:
         placement = self._placement.current
-        if len(placement.records) > MAX_NODES_WATCHING_LEADER:
+        if len(placement.up) > MAX_NODES_WATCHING_LEADER:
             return []
         return [placement.host_of(record.node_id) for record in placement.member_records() if record.voters]
 
@@ -751,7 +764,7 @@ class StrongService:
     def _trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
         available = self._available()
         successors = self.successors()
-        own = next(AvailableNode.of(each) for each in self._registry.records_up() if each.node_id == self._own)
+        own = AvailableNode.of(self._placement.current.up[self._own])
         own = next((node for node in available if node.name == self.member), own._replace(name=self.member))
         others = [node for node in available if node.name in successors]
         return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))

@@ -43,6 +43,7 @@ from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeo
 from zmesh.state.budget import StoreBudget
 from zmesh.state.protocol.chunks import JOBS, reference_in
 from zmesh.state.protocol.kv_store import (
+    AgeRange,
     Compare,
     CompareTarget,
     Get,
@@ -203,6 +204,20 @@ class StrongStore(ABC):
             after = page.items[-1].key
             if skip and after.startswith(skip):
                 after = max(after, f"{skip}\U0010ffff")
+
+    async def by_age(self, read: AgeRange, timeout_s: float) -> tuple[list[KeyValue], int]:
+        """Like ``items``, but transfers only the requested keys, unless the leader is of a version before 0.7."""
+        done = await self.read((read,), timeout_s)
+        (page,) = done.answers
+        if isinstance(page, int):
+            raise unexpected(done)
+        found, revision = await self.items(read.prefix, timeout_s) if page.more else (page.items, done.revision)
+        return read.select(found), revision
+
+    async def holder(self, prefix: str, timeout_s: float) -> KeyValue | None:
+        """The key that holds the lock with this prefix, or None if the lock is free."""
+        oldest, _ = await self.by_age(AgeRange(prefix, count=1), timeout_s)
+        return oldest[0] if oldest else None
 
     def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         """Like ``watch``, for users: once it has begun, it pauses while the mesh's policy forbids it."""
@@ -577,7 +592,7 @@ class HeldLeases:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
         why = "the store revoked its lease: this node was presumed dead, or the policy no longer allows it"
-        self._drop([lease for lease in leases if lease not in renewed], why)
+        self._drop(sorted(set(leases).difference(renewed)), why)
 
     def _drop(self, leases: list[int], why: str) -> None:
         for lease in leases:
@@ -717,10 +732,11 @@ class LocalLock:
             self.fencing_token = token_of(await self._client.transact(txn, ANSWER_S))
         except LeaseGone:
             return False
-        self._queued()
+        own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
         while True:
-            waiting, revision = await self._client.items(self._prefix, ANSWER_S)
+            waiting, revision = await self._client.by_age(own_and_predecessor, ANSWER_S)
             before = ahead_of(waiting, self.fencing_token)
+            self._queued(before)
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
@@ -798,8 +814,7 @@ class Election:
 
     async def leader(self) -> ElectedLeader | None:
         """The present leader, or None. Raises ``MinorityPartition``."""
-        waiting, _ = await self._client.items(self._prefix, ANSWER_S)
-        first = holder(waiting)
+        first = await self._client.holder(self._prefix, ANSWER_S)
         return None if first is None else ElectedLeader(first.value, first.create_revision)
 
     async def watch(self) -> AsyncIterator[ElectedLeader | None]:
@@ -816,7 +831,8 @@ class Election:
     async def _holders(self, waiting: list[KeyValue], revision: int) -> AsyncGenerator[KeyValue | None]:
         """Yield the holder after each change of the queue. If the store no longer keeps those, read the queue again."""
         while True:
-            queue = {item.key: item for item in waiting}
+            # A new candidate is always the youngest, so the queue stays in order.
+            queue = {item.key: item for item in sorted(waiting, key=queue_position)}
             with suppress(ChangesGone):
                 async with aclosing(self._client.watch_pausable(Range(self._prefix), revision + 1)) as batches:
                     async for changes in batches:
@@ -825,7 +841,7 @@ class Election:
                                 queue[change.key] = change
                             else:
                                 queue.pop(change.key, None)
-                        yield holder(queue.values())
+                        yield next(iter(queue.values()), None)
             waiting, revision = await self._read_when_available()
             yield holder(waiting)
 

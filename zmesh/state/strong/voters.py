@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple
@@ -24,6 +25,7 @@ SPREAD_VOTERS: Final = 5  # unless a setting says otherwise: any two machines ma
 MIN_VOTERS: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
 MAX_MEMBERS: Final = 16  # above this, former voters lose their copies: the leader sends each write to all
 MAX_PAST_VOTERS: Final = 64
+SHORTLIST: Final = 32  # The planner runs several times per second, so it considers only about so many machines.
 PROBATION_DIVISOR: Final = 5  # a former voter proves itself for this part of the time that it was away
 
 # The lower, the likelier that a node stays.
@@ -157,6 +159,18 @@ class VoterPlan(NamedTuple):
 
     def may_vote(self, node: AvailableNode) -> bool:
         return node.voter_preference != VoterPreference.NO_VOTE and not self.is_removed(node.name)
+
+    def preference(self, node: AvailableNode) -> tuple[int | str, ...]:
+        """A sort key that is lower for a better voter."""
+        return (
+            not self.is_added(node.name),
+            node.is_relayed,
+            node.voter_preference != VoterPreference.STAYS,
+            self.seniority(node.name),
+            node.rank,
+            node.incarnation,
+            node.name,
+        )
 
     def seniority(self, name: str) -> int:
         """The lower, the earlier the node has had a vote."""
@@ -513,18 +527,7 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     loss of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
     nodes vote only if no other can, or as an operator has chosen.
     """
-    allowed = sorted(
-        filter(voter_plan.may_vote, nodes),
-        key=lambda node: (
-            not voter_plan.is_added(node.name),
-            node.is_relayed,
-            node.voter_preference != VoterPreference.STAYS,
-            voter_plan.seniority(node.name),
-            node.rank,
-            node.incarnation,
-            node.name,
-        ),
-    )
+    allowed = sorted(filter(voter_plan.may_vote, nodes), key=voter_plan.preference)
     if not allowed:
         return []
     added = [node for node in allowed if voter_plan.is_added(node.name)]
@@ -548,6 +551,28 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
     names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
     return names[: _odd(min(size, len(names)))]
+
+
+def shortlist(
+    nodes: list[AvailableNode], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
+) -> list[AvailableNode]:
+    """Drop the nodes that have no prospect of a vote. ``members`` stay, and so does the highest ``voter_count``."""
+    if len(nodes) <= SHORTLIST:
+        return nodes
+    ranked = sorted(
+        nodes, key=lambda node: (not may_hold(node.name), not voter_plan.may_vote(node), voter_plan.preference(node))
+    )
+    # Votes are spread over machines and zones, so the zones also take turns to nominate their best machines.
+    turns: dict[str, tuple[int, int, str]] = {}
+    nominated = Counter[str]()
+    for node in ranked:
+        if node.machine not in turns:
+            nominated[node.zone] += 1
+            turns[node.machine] = nominated[node.zone], len(turns), node.name
+    kept = {name for _, _, name in sorted(turns.values())[:SHORTLIST]}
+    kept.update(node.name for node in ranked[:SHORTLIST])
+    kept.add(max(ranked, key=lambda node: node.voter_count).name)
+    return [node for node in nodes if node.name in kept or node.name in members]
 
 
 def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, max_count: int) -> list[AvailableNode]:
