@@ -28,6 +28,7 @@ MAX_RELAYS: Final = 4  # of one node
 MAX_AGENTS: Final = 10_000
 MAX_WEIGHT: Final = 65_535
 MAX_QUEUES: Final = 1024  # for one agent
+MAX_LISTED_GROUPS: Final = 64  # in each of a record's two lists. A node shortens longer lists with wildcards.
 MAX_STATEMENTS: Final = 16_384
 MAX_ACCUSATIONS: Final = 64  # a node has at most ``near_size`` observers
 MAX_VOTERS: Final = 64  # as ``MAX_MEMBERS`` of Raft
@@ -51,6 +52,7 @@ RulingData = Annotated[bytes, Meta(max_length=270_336)]
 Label = Annotated[str, Meta(max_length=256)]
 _QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
 _GroupName = Annotated[str, Meta(min_length=1, max_length=200)]  # as ``GROUP_NAME_BYTES`` in ``zmesh/base/limits.py``
+_GroupList = Annotated[tuple[_GroupName, ...], Meta(max_length=MAX_LISTED_GROUPS)]
 _MetadataValue = Annotated[str, Meta(max_length=65_536)]
 _Signature = Annotated[bytes, Meta(max_length=64)]
 RecordHash = Annotated[bytes, Meta(max_length=32)]
@@ -173,6 +175,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     busy_limit_s: Count = 0  # how long it may be silent while its port accepts, if it ``serves_functions``
     serves_functions: bool = False  # or has done so: calls and jobs may outlast their function's agent
     protocol_revision: Count = 0  # the newest protocols that it speaks: 7 since version 0.7, and 0 before
+    # These names and patterns cover every group that its agents have joined or observe, except as queue members. They
+    # may cover more, because the node shortens long lists with wildcards, and removes entries late.
+    subscriptions: _GroupList = ()
+    # A node that subscribes to one of these groups connects to this publisher without waiting for an invitation.
+    publications: _GroupList = ()
 
     @property
     def is_revision_7(self) -> bool:
@@ -198,6 +205,8 @@ class RecordChanges(TypedDict, total=False):
     certificate: bytes
     maintenance: bool
     publishes: bool
+    subscriptions: tuple[str, ...]
+    publications: tuple[str, ...]
     incarnation: int
     strong: StrongPart
     voter_preference: int

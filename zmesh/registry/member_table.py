@@ -322,7 +322,8 @@ class MeshMemberTable:
         old = node.record
         node.record = replace(record, agents=())
         self._note_change(node)
-        if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
+        unlisted = {name: getattr(old, name) for name in ("version", "publishes", "subscriptions", "publications")}
+        if replace(node.record, **unlisted) != old:
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_moved=old.introduction_port != record.introduction_port)
 
