@@ -255,7 +255,7 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
     if status.observed_text and not status.is_observed:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
     if status.missing:
-        about.append(f"# not enforced yet on {', '.join(status.missing)}")
+        about.append(f"# not enforced yet on {zmesh.security.some_of(status.missing)}")
     about += [f"# {line}" for line in _unenforced(status)]
     yield Report("", about, beside_output=True)
     yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())

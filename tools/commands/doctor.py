@@ -13,6 +13,7 @@ import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
@@ -22,13 +23,14 @@ import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
+from zmesh.base.process.tasks import query_each
 from zmesh.base.records import addresses_of, contact_of
 from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import Argument, ClientSettings, Reports, keystore_of, network_command
-from zmesh.tools.framework.output import clock_time, node_address, node_route
+from zmesh.tools.framework.options import LIST_ALL, Argument, ClientSettings, Reports, keystore_of, network_command
+from zmesh.tools.framework.output import MAX_LISTED, clock_time, node_address, node_route, summarized
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, DialCheck, Incident, NetworkInfo, NodeActivity, NodeInfo
@@ -38,9 +40,9 @@ ANSWER_TIMEOUT_S: Final = 5.0
 DISCOVERY_TIMEOUT_S: Final = 7.0  # longer than a request to a discovery service may take
 DISCOVERY_POLL_S: Final = 0.05
 UNANSWERED: Final = "asking"  # the state of a discovery method before its first response
-ASKED_AT_ONCE: Final = 100  # nodes
 PROBED_AT_ONCE: Final = 16  # machines, with four connections each
 NAMED_NODES: Final = 8
+EXAMPLES: Final = 3  # of the findings that a summary merges
 UP: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
 WITHOUT_STORE: Final = "jobs, strong keys, locks, singletons and keyed agents are unavailable until the store is back"
@@ -70,6 +72,8 @@ class Finding(Struct, frozen=True):
     advice: str = ""
     details: tuple[str, ...] = ()  # further observations with the same cause, which do not count as faults
     missing: tuple[str, ...] = ()  # the nodes that this finding reports as missing
+    subject: str = ""  # the node or address that it concerns
+    cause: str = ""  # a summary merges the findings that have the same cause
 
     def summary(self) -> str:
         return f"{self.text}: {self.advice}" if self.advice else self.text
@@ -96,7 +100,7 @@ class FaultsFound(NetworkError):
         super().__init__(f"{count} fault{'s' if count > 1 else ''} found")
 
 
-def without_node(settings: ClientSettings, addresses: Sequence[str]) -> Iterator[Report] | None:
+def without_node(settings: ClientSettings, addresses: Sequence[str], every: bool = False) -> Iterator[Report] | None:
     """The checks that are possible without a running node; None if a node is running, because it knows more."""
     config = settings.network_config()
     keystore = keystore_of(config)
@@ -138,10 +142,11 @@ def _reports_then_raise(findings: Sequence[Finding]) -> Iterator[Report]:
     "doctor",
     "diagnose problems on all nodes, and connectivity between machines",
     ADDRESS,
+    LIST_ALL,
     on_disk=without_node,
     listed_as="findings",
 )
-async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Reports:
+async def doctor(context: CommandContext, addresses: Sequence[str] = (), every: bool = False) -> Reports:
     faults = 0
     await context.wait_for_sync()
     silence = await asyncio.to_thread(describe_unresponsive_node, context.config) if context.is_client else ""
@@ -151,20 +156,48 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
             "the node is suspended, or a handler is blocking it: check its log, and restart it if it stays unresponsive"
         )
         yield Finding(False, silence, advice).report()
+    may_summarize = len(context.network.registry.nodes()) > MAX_LISTED and not every
+    found: list[Finding] = []
     async for finding in _findings(context.network, addresses):
         if finding.is_well is False:
             faults += 1
-        yield finding.report()
+        if may_summarize:
+            found.append(finding)
+        else:
+            yield finding.report()
+    for report in summary_reports(found):
+        yield report
     if faults and context.is_shell:
         raise FaultsFound(faults)
+
+
+def summary_reports(findings: Sequence[Finding]) -> Iterable[Report]:
+    """Show people one entry, with examples, for each cause that has many findings."""
+    by_cause: dict[str | int, list[Finding]] = {}
+    for number, finding in enumerate(findings):
+        by_cause.setdefault(finding.cause or number, []).append(finding)
+    shown: list[Finding] = []
+    for cause, alike in by_cause.items():
+        if len(alike) <= EXAMPLES:
+            shown += alike
+            continue
+        subjects = list(dict.fromkeys(each.subject for each in alike))
+        text = f"{cause}, {len(alike):,} times: {_some(subjects)}"
+        shown.append(Finding(alike[0].is_well, text, alike[0].advice, tuple(each.text for each in alike[:EXAMPLES])))
+    reports = [finding.report() for finding in findings]
+    if len(shown) == len(findings):
+        return reports
+    return summarized(reports, [line for finding in shown for line in finding.report().lines], "doctor")
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
     store, dialled, discovered = await asyncio.gather(strong_store(network), dialling(network), discovery(network))
     found = members(network)
+    nodes = {node.node_id: node for node in network.registry.nodes()}
     probed: list[Finding] = []
     for first in range(0, len(found), PROBED_AT_ONCE):
-        probed += await asyncio.gather(*(_with_probe(network, each) for each in found[first : first + PROBED_AT_ONCE]))
+        batch = found[first : first + PROBED_AT_ONCE]
+        probed += await asyncio.gather(*(_with_probe(network, each, nodes) for each in batch))
     for finding in (
         *merge_lost_voters(probed, store, _lost_voters(network)),
         *dialled,
@@ -229,10 +262,10 @@ async def _probe(network: AgentNetwork, address: str) -> list[Finding]:
     return found
 
 
-async def _with_probe(network: AgentNetwork, finding: Finding) -> Finding:
+async def _with_probe(network: AgentNetwork, finding: Finding, nodes: Mapping[str, NodeInfo]) -> Finding:
     """Add to a finding about missing nodes what responds at the last address of one of them."""
-    for node in network.registry.nodes():
-        if node.node_id in finding.missing and node.address and not node.relay:
+    for node in (nodes[name] for name in finding.missing):
+        if node.address and not node.relay:
             found = await _probe(network, node_address(node))
             return replace(finding, details=tuple(each.summary() for each in found))
     return finding
@@ -263,9 +296,7 @@ def _machine_of(node_id: str) -> str:
 async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> list[Finding]:
     """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
     nodes = [node for node in network.registry.nodes() if node.status in UP]
-    answers: list[NodeActivity | Finding | None] = []
-    for first in range(0, len(nodes), ASKED_AT_ONCE):
-        answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
+    answers = await query_each(partial(_ask, network), nodes)
     activities = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     # ``strong_store`` says it for all nodes that lack the store together with this one.
     findings = [answer for answer in answers if isinstance(answer, Finding)]
@@ -279,7 +310,13 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     findings += shared.values()
     up = {node.node_id for node in nodes}
     findings += [
-        Finding(False, f"{agent.node_id}: agent {agent.agent_id} is failing its health check", "see its node's log")
+        Finding(
+            False,
+            f"{agent.node_id}: agent {agent.agent_id} is failing its health check",
+            "see its node's log",
+            subject=agent.node_id,
+            cause="failing health check",
+        )
         for agent in network.registry.agents()
         if agent.status is NodeStatus.INACTIVE and agent.node_id in up
     ]
@@ -306,9 +343,9 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
             "ports, and test the path MTU with 'ping -M do -s 1472'"
         )
         text = f"{node.node_id} sends heartbeats, but does not respond to status requests: {error}"
-        return None if node.is_client else Finding(False, text, advice)
+        return None if node.is_client else Finding(False, text, advice, subject=node.node_id, cause="no response")
     text = f"{node.node_id} was not checked: it runs an older version of zmesh that does not report its problems"
-    return None if node.is_client else Finding(None, text)
+    return None if node.is_client else Finding(None, text, subject=node.node_id, cause="not checked")
 
 
 def _deduplicated(problems: Sequence[Incident]) -> Iterator[Incident]:
@@ -327,13 +364,15 @@ def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:
     what = problem.reason if is_named else f"{problem.source}: {problem.reason}"
     errors = [text for agent_id, _, text in activity.errors if problem.source == f"agent {agent_id}"]
     advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
-    return Finding(False, f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}", advice)
+    text = f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}"
+    return Finding(False, text, advice, subject=activity.node_id, cause=f"the problem {problem.kind}")
 
 
 def incident_finding(incident: Incident) -> Finding:
     """Name the source once: some reasons begin with it."""
     source = incident.source or "this node"
-    return Finding(False, f"{clock_time(incident.at_ms)}, {source}: {incident.reason.removeprefix(f'{source}: ')}")
+    text = f"{clock_time(incident.at_ms)}, {source}: {incident.reason.removeprefix(f'{source}: ')}"
+    return Finding(False, text, subject=source, cause=f"the incident {incident.kind}")
 
 
 def _still_wait(network: AgentNetwork, name: str) -> bool:
@@ -397,7 +436,7 @@ def members(network: AgentNetwork) -> list[Finding]:
     if twice:
         findings.append(
             Finding(
-                False, f"duplicate agent id, registered on two nodes: {', '.join(twice)}", "give each agent a unique id"
+                False, f"duplicate agent id, registered on two nodes: {_some(twice)}", "give each agent a unique id"
             )
         )
     return findings
@@ -416,7 +455,8 @@ def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str], *, i
     if is_machine_up and "/" in first.node_id:
         advice = "its machine is up, so the process may be blocked or have crashed: see its log, or its supervisor's"
     names = tuple(node.node_id for node in (first, *more))
-    return Finding(False, text, next((reasons[name] for name in names if name in reasons), advice), missing=names)
+    advice = next((reasons[name] for name in names if name in reasons), advice)
+    return Finding(False, text, advice, missing=names, subject=first.node_id, cause="missing")
 
 
 async def strong_store(network: AgentNetwork) -> Finding:
@@ -550,7 +590,7 @@ def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[F
     relayed = [name for name, node in present.items() if node.relays]
     if outdated and relayed:
         text = f"nodes with an older version of zmesh cannot use the relays of {_some(relayed)}"
-        findings.append(Finding(False, text, f"upgrade zmesh on {', '.join(outdated)}"))
+        findings.append(Finding(False, text, f"upgrade zmesh on {_some(outdated)}"))
     return findings
 
 

@@ -16,8 +16,18 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext, is_unheard, table_reports
-from zmesh.tools.framework.options import SWITCH, Argument, Reports, keystore_of, network_command, parse_as
-from zmesh.tools.framework.output import MINORITY, node_address, node_route, partition_line, relays_text
+from zmesh.tools.framework.options import LIST_ALL, SWITCH, Argument, Reports, keystore_of, network_command, parse_as
+from zmesh.tools.framework.output import (
+    MAX_LISTED,
+    MINORITY,
+    counts_text,
+    first_rows,
+    node_address,
+    node_route,
+    partition_line,
+    relays_text,
+    summarized,
+)
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -28,8 +38,8 @@ if TYPE_CHECKING:
 # -- nodes and agents --------------------------------------------------------------------------------------------------
 
 
-@network_command("members", "list the nodes of the mesh", listed_as="nodes")
-async def members(context: CommandContext) -> Reports:
+@network_command("members", "list the nodes of the mesh", LIST_ALL, listed_as="nodes")
+async def members(context: CommandContext, every: bool = False) -> Reports:
     """JSON has all fields of ``NodeInfo``."""
     await context.wait_for_sync()
     nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
@@ -41,15 +51,37 @@ async def members(context: CommandContext) -> Reports:
     reasons = await _path_problems(context)
     nodes = _with_unreachable(nodes, reasons)
     cut_off = missing | reasons.keys()
-    for report in table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off)):
+    reports = table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off))
+    warnings = [f"! {reason}" for reason in reasons.values()]
+    if len(nodes) > MAX_LISTED and not every:
+        reports = summarized(reports, _nodes_summary(context, nodes, cut_off), "members")
+        warnings = first_rows([[warning] for warning in warnings])
+    for report in reports:
         yield report
     lines = [partition_line(status)] if missing else []
     if status.has_majority is False:
         lines.append(MINORITY)
     if lines:
         yield Report("", [f"! {line}" for line in lines], beside_output=True)
-    if reasons:
-        yield Report("", [f"! {reason}" for reason in reasons.values()], beside_output=True, is_for_logs=True)
+    if warnings:
+        yield Report("", warnings, beside_output=True, is_for_logs=True)
+
+
+def _nodes_summary(context: CommandContext, nodes: list[NodeInfo], cut_off: set[str]) -> list[str]:
+    """The numbers of nodes by status and version, and the nodes that are neither active nor have left."""
+    rows = {node.node_id: node_row(node, is_cut_off=node.node_id in cut_off) for node in nodes}
+    records = [record for record in context.network.registry.records_up() if record.node_id in rows]
+    lines = [
+        f"{len(nodes):,} nodes: {counts_text(status_text for _, status_text, *_ in rows.values())}",
+        f"versions: {counts_text(record.software.rpartition(' ')[2] or 'unknown' for record in records)}",
+    ]
+    unwell = [
+        node for node in nodes if node.node_id in cut_off or not (node.status is NodeStatus.ACTIVE or node.has_left)
+    ]
+    unwell.sort(key=lambda node: node.status is NodeStatus.MAINTENANCE)
+    if unwell:
+        lines += ["these need attention:", *first_rows([rows[node.node_id] for node in unwell])]
+    return lines
 
 
 PATH_PROBLEMS = (IncidentKind.NO_PATH, IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED)
@@ -118,9 +150,10 @@ def _route(node: NodeInfo) -> str:
     "agents",
     "list the agents of the mesh",
     Argument("--capability", "only agents with this capability (service name)", "NAME"),
+    LIST_ALL,
     listed_as="agents",
 )
-async def agents(context: CommandContext, capability: str | None = None) -> Reports:
+async def agents(context: CommandContext, capability: str | None = None, every: bool = False) -> Reports:
     """JSON has all fields of ``AgentNode``, and the agent's routing data."""
     await context.wait_for_sync()
     network = context.network
@@ -134,7 +167,18 @@ async def agents(context: CommandContext, capability: str | None = None) -> Repo
         *columns, status_text = agent_row(*each)
         return [*columns, status_text + (", on two nodes" if shared[each[0].agent_id] > 1 else "")]
 
-    for report in table_reports("agent", found, row, lambda each: _agent_fields(*each)):
+    reports = table_reports("agent", found, row, lambda each: _agent_fields(*each))
+    node_count = len({agent.node_id for agent, _ in found})
+    if node_count > MAX_LISTED and not every:
+        unwell = [each for each in found if each[0].status is not NodeStatus.ACTIVE or shared[each[0].agent_id] > 1]
+        summary = [
+            f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent, _ in found)}",
+            f"capabilities: {counts_text(name for agent, _ in found for name in agent.capabilities or ['none'])}",
+        ]
+        if unwell:
+            summary += ["these need attention:", *first_rows([row(each) for each in unwell])]
+        reports = summarized(reports, summary, "agents")
+    for report in reports:
         yield report
     if capability is not None and not found:
         warning = f"no agent has the capability {capability!r:.200}{context.did_you_mean(Capability(capability))}"

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,7 @@ import msgspec
 import zmesh
 import zmesh.security
 from zmesh.base.config import positive
-from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields
+from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields, show_count
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
 from zmesh.functions.values.json_syntax import describe_json_error
@@ -23,6 +23,7 @@ from zmesh.gateway.services.summaries import summarize
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
+    LIST_ALL,
     SWITCH,
     Argument,
     ClientSettings,
@@ -35,10 +36,13 @@ from zmesh.tools.framework.options import (
     whole_number,
 )
 from zmesh.tools.framework.output import (
+    MAX_LISTED,
     clock_time,
+    first_rows,
     message_report,
     missed_report,
     payload_text,
+    summarized,
     table,
     unreached_reports,
     value_fields,
@@ -374,23 +378,46 @@ def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
         "TOPIC",
         options={"nargs": "?", "default": ">"},
     ),
+    LIST_ALL,
     listed_as="topics",
 )
-async def topics(context: CommandContext, pattern: str = ">") -> Reports:
+async def topics(context: CommandContext, pattern: str = ">", every: bool = False) -> Reports:
     from zmesh.gateway.services.topics import list_topics  # It imports the node.
 
     _show_hints(context, [pattern])
     await context.wait_for_sync()
     listing = await list_topics(context.rights, pattern, context.timeout_s)
-    columns = ["TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW"]
-    heading, *lines = table([columns, *map(_topic_row, listing.topics)])
-    matching = "" if pattern == ">" else f" that matches {pattern!r}"
-    yield Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])
-    for line, topic in zip(lines, listing.topics, strict=True):
-        details = _topic_details(topic) if topic.topic == pattern != ">" else []
-        yield Report("topic", [line, *details], msgspec.to_builtins(topic))
+    is_large = len(context.network.registry.records_up()) > MAX_LISTED
+    for report in _topic_reports(listing.topics, pattern, may_summarize=is_large and not every):
+        yield report
     for report in unreached_reports(zmesh.security.Reach((), tuple(listing.unreached))):
         yield report
+
+
+TOPIC_COLUMNS = ("TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW")
+
+
+def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize: bool) -> Iterable[Report]:
+    """A summary begins with the topics that have slow subscribers, and continues with the busiest."""
+    heading, *lines = table([TOPIC_COLUMNS, *map(_topic_row, found)])
+    matching = "" if pattern == ">" else f" that matches {pattern!r}"
+    reports = [Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])]
+    details: list[list[str]] = []
+    for line, topic in zip(lines, found, strict=True):
+        rows = _topic_details(topic) if topic.topic == pattern != ">" else []
+        reports.append(Report("topic", [line, *table(rows)], msgspec.to_builtins(topic)))
+        details += rows
+    if not may_summarize or len(found) + len(details) <= MAX_LISTED:
+        return reports
+    ranked = sorted(
+        found, key=lambda topic: (not any(each.is_slow for each in topic.subscribers), -topic.messages_per_s)
+    )
+    details.sort(key=lambda row: not row[-1].endswith("slow"))
+    total = (
+        f"{show_count(len(found), 'topic')}, {sum(topic.messages_per_s for topic in found):,.1f} messages per second"
+    )
+    summary = [total, *first_rows([TOPIC_COLUMNS, *map(_topic_row, ranked)]), *first_rows(details)]
+    return summarized(reports, summary, "topics")
 
 
 def _topic_row(topic: TopicSummary) -> list[str]:
@@ -402,7 +429,7 @@ def _topic_row(topic: TopicSummary) -> list[str]:
     return [topic.topic, f"{topic.messages_per_s:,.1f}", f"{topic.bytes_per_s / 1000:,.1f}", *names]
 
 
-def _topic_details(topic: TopicSummary) -> list[str]:
+def _topic_details(topic: TopicSummary) -> list[list[str]]:
     rows = []
     for source in topic.publishers:
         activity = f"{source.messages:,} messages, the latest {source.idle_s:,.1f} s ago"
@@ -411,7 +438,7 @@ def _topic_details(topic: TopicSummary) -> list[str]:
         mode = f"{each.mode} {each.queue}".strip()
         state = f"{each.pattern} ({mode}), {each.waiting:,} waiting{', slow' if each.is_slow else ''}"
         rows.append(["  subscriber", each.node_id, each.name, state])
-    return table(rows)
+    return rows
 
 
 def _parse_group(word: str) -> str:

@@ -495,6 +495,7 @@ def _seconds(text: str) -> float:
 seconds = parse_as(_seconds, f"{ValueKind.SECONDS.value}, or a time such as 90m, 2h or 7d")
 whole_number = parse_as(count, ValueKind.COUNT.value)
 SWITCH = {"action": "store_true"}
+LIST_ALL = Argument("--all", "list everything, instead of summarizing a large mesh", options=SWITCH | {"dest": "every"})
 
 # Modules add their commands to this table when they are imported.
 COMMANDS: dict[str, Command] = {}

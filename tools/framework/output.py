@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -47,6 +48,27 @@ def table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format rows as lines with aligned columns."""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))] if rows else []
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+
+
+MAX_LISTED = 50  # rows. A longer list is summarized, unless the command has ``--all``
+SUMMARY_ROWS = 20
+
+
+def summarized(reports: Iterable[Report], summary: Sequence[str], command: str) -> Iterator[Report]:
+    """Show people a summary instead of these reports, and how to see them all. ``--json`` still gets every report."""
+    yield from (replace(report, lines=()) for report in reports)
+    yield Report("", [*summary, f"this is a summary: run 'zmesh {command} --all' to list everything"])
+
+
+def first_rows(rows: Sequence[Sequence[str]]) -> list[str]:
+    """The first rows as a table, and the number of the others."""
+    more = [f"... and {len(rows) - SUMMARY_ROWS:,} more"] if len(rows) > SUMMARY_ROWS else []
+    return [*table(rows[:SUMMARY_ROWS]), *more]
+
+
+def counts_text(values: Iterable[str]) -> str:
+    """How often each value occurs, the most frequent first, as in ``active (990), left (10)``."""
+    return zmesh.security.some_of([f"{value} ({count:,})" for value, count in Counter(values).most_common()])
 
 
 def clock_time(time_ms: int) -> str:

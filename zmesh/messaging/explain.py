@@ -12,6 +12,7 @@ import msgspec
 
 from zmesh.base.limits import MESSAGE_ID_BYTES
 from zmesh.base.model import MessageState, NodeStatus
+from zmesh.base.process.tasks import query_each
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.service import report_from_journal
@@ -23,7 +24,6 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
 
-MAX_ASKED: Final = 100  # nodes, about a message whose id names none
 ANSWER_S: Final = 5.0
 
 _ADVICE: Final[dict[str, str]] = {
@@ -106,7 +106,7 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
         raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     accounts = [await _own(plane, message_id)]
     others = _others(plane.runtime.node_id, registry, message_id)
-    accounts += await asyncio.gather(*(_asked(plane, rpc, node_id, message_id) for node_id in others))
+    accounts += await query_each(partial(_asked, plane, rpc, message_id=message_id), others)
     return _conclude(message_id, accounts)
 
 
@@ -123,7 +123,7 @@ def _others(own: str, registry: Registry, message_id: str) -> list[str]:
         named = [identity.sender, identity.receiver]
     # Clients store nothing for other nodes, and most are about to leave.
     keeping = [node.node_id for node in present if not node.is_client]
-    chosen = [node_id for node_id in active if node_id in named] if named else keeping[:MAX_ASKED]
+    chosen = [node_id for node_id in active if node_id in named] if named else keeping
     return [node_id for node_id in chosen if node_id != own]
 
 

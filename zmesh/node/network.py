@@ -608,7 +608,7 @@ class AgentNetwork(RemoteFactory, Messenger):
     async def all_losses(
         self, timeout_s: float = 2.0, *, on_unreached: Callable[[Unreached], object] | None = None
     ) -> list[Loss]:
-        """Collect ``losses`` from all nodes: up to 100 nodes, and the last 100 entries of each.
+        """Collect ``losses`` from all nodes: the last 100 entries of each.
 
         Leaves out nodes that do not answer in time, and nodes that a policy forbids to answer this one.
         ``on_unreached`` is called for each of these, and for each machine that is off. Raises ``NotJoined``.

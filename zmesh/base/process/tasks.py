@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -14,6 +14,13 @@ from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_file
 RESTARTS: Final = Backoff(0.1, 10.0)
 TIMER_RESOLUTION_S: Final = 0.001  # of uvloop
 HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so long
+# A node asks this many others at once, and keeps its connections to them. More nodes take turns (``QueryTurns``).
+MAX_QUERIED: Final = 32
+QUERY_SLOTS: Final = 16
+QUERY_COOLDOWN_S: Final = 0.1  # long enough for the connection that a query has displaced to close
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 def is_cancelled() -> bool:
@@ -42,6 +49,35 @@ async def race(*works: Awaitable[object]) -> None:
                 task.result()
     finally:
         await cancel_and_wait(tasks)
+
+
+class QueryTurns:
+    """Paces queries to many nodes, so that their connections are not opened faster than ``NodeRpc`` closes them."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(QUERY_SLOTS)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Wait for a free slot. Start the query's timeout inside, so that it does not include this wait."""
+        await self._slots.acquire()
+        try:
+            yield
+        finally:
+            asyncio.get_running_loop().call_later(QUERY_COOLDOWN_S, self._slots.release)
+
+
+async def query_each(query: Callable[[T], Awaitable[R]], nodes: Collection[T]) -> list[R]:
+    """Query all these nodes with a bounded number of connections, and return the results in the same order."""
+    if len(nodes) <= MAX_QUERIED:
+        return await asyncio.gather(*map(query, nodes))
+    turns = QueryTurns()
+
+    async def in_turn(node: T) -> R:
+        async with turns.turn():
+            return await query(node)
+
+    return await asyncio.gather(*map(in_turn, nodes))
 
 
 class Tasks:

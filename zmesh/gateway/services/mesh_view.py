@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
+from heapq import nsmallest
+from math import ceil, inf
 from time import monotonic
 from typing import Final, NamedTuple
 
@@ -28,18 +30,17 @@ from zmesh import (
 )
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import MeshStatus, now_ms
-from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.tasks import MAX_QUERIED, Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 from zmesh.gateway.services.functions import FUNCTION_KEY
 
 INTERVAL_S: Final = 1.0
 NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
-MAX_ASKED: Final = 250  # nodes; there are no rates for further ones
 MAX_AGENTS: Final = 1000  # in one view
 LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``
 UNANSWERED_S: Final = 2.0  # two samples in a row
-RECENT_S: Final = 5.0  # the longest time between two samples for a rate
+RECENT_S: Final = 5.0  # the longest time between two samples for a rate, if all nodes are asked each second
 WITHHELD: Final = "details are only shown to tokens with the 'administer' permission"
 
 
@@ -94,6 +95,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     traffic: list[tuple[str, str, float]]  # sender, receiver, and messages per second
     jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not answered
     functions: dict[str, list[str]] = {}  # the nodes that serve each, also beyond the first 1,000 agents
+    round_s: float = INTERVAL_S  # the time until all nodes have been asked: rates and problems may be this old
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
@@ -119,6 +121,9 @@ class MeshSampler:
 
     Nodes only report counters, so each rate is the difference between two samples. All open pages share one sample, and
     nothing runs while no page is open.
+
+    Each second, at most ``MAX_QUERIED`` other nodes are asked, which bounds the connections. The nodes of a larger mesh
+    take turns, and their rates are averages since their previous turn.
     """
 
     def __init__(self, network: AgentNetwork) -> None:
@@ -127,6 +132,8 @@ class MeshSampler:
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )
         self._samples: dict[str, _Sample] = {}
+        self._earlier: dict[str, _Sample] = {}  # the sample before that one, if it gives a rate
+        self._asked_at: dict[str, float] = {}
         self._silent_since: dict[str, float] = {}  # nodes that have not answered the last request
         self._sampling: asyncio.Task[LiveMesh] | None = None
         self._sampled_at = 0.0
@@ -167,15 +174,13 @@ class MeshSampler:
 
     async def _sample_mesh(self) -> LiveMesh:
         network = self._network
-        before = self._samples
         nodes = [node for node in network.registry.nodes() if not node.is_client]
-        asked = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED][:MAX_ASKED]
+        present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
+        rounds = max(1, ceil((len(present) - 1) / MAX_QUERIED))
+        asked = self._next_turn(present)
         jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
-        now = {each.activity.node_id: each for each in answers if each is not None}
-        self._silent_since = {name: self._silent_since[name] for name in asked if name in self._silent_since}
-        # One late answer does not make the problems of a node vanish from the page.
-        self._samples = {name: before[name] for name in asked if name in before and _is_recent(before[name])} | now
-        pairs = {name: (before[name], now[name]) for name in now if name in before and _is_recent(before[name])}
+        self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * rounds)
+        pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
         agents = network.registry.agents()
         info = network.info()
         return LiveMesh(
@@ -190,7 +195,34 @@ class MeshSampler:
             traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
             jobs_without_worker=jobs,
             functions=_nodes_by_function(agents),
+            round_s=rounds * INTERVAL_S,
         )
+
+    def _next_turn(self, present: list[str]) -> list[str]:
+        """This node, and those that have waited longest. A node that has just missed its turn is asked again first."""
+        now = monotonic()
+        own = self._network.node_id
+        self._asked_at = {name: self._asked_at.get(name, -inf) for name in present if name != own}
+
+        def rank(name: str) -> tuple[bool, float]:
+            return now - self._silent_since.get(name, -inf) > UNANSWERED_S, self._asked_at[name]
+
+        others = nsmallest(MAX_QUERIED, self._asked_at, key=rank)
+        self._asked_at.update(dict.fromkeys(others, now))
+        return [own, *others]
+
+    def _add_samples(self, present: list[str], answers: Mapping[str, _Sample | None], max_age_s: float) -> None:
+        oldest = monotonic() - max_age_s
+        # One late answer does not make the problems of a node vanish from the page.
+        samples = {name: kept for name in present if (kept := self._samples.get(name)) and kept.at > oldest}
+        self._silent_since = {name: self._silent_since[name] for name in present if name in self._silent_since}
+        self._earlier = {name: each for name, each in self._earlier.items() if name in samples and name not in answers}
+        for name, answer in answers.items():
+            if answer is not None:
+                if name in samples:
+                    self._earlier[name] = samples[name]
+                samples[name] = answer
+        self._samples = samples
 
     async def _jobs_without_worker(self) -> list[Incident] | None:
         """The functions whose jobs cannot continue; None without a recent count.
@@ -275,10 +307,6 @@ def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | Non
             for problem in activity.problems
         ),
     )
-
-
-def _is_recent(sample: _Sample) -> bool:
-    return monotonic() - sample.at < RECENT_S
 
 
 def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:

@@ -4,6 +4,7 @@ import { functionHref } from "./routes.js";
 import { clock, plural } from "./tables.js";
 
 const CRASH_SHOWN_MS = 60_000;
+const MAX_PROBLEMS = 20; // in a longer list, problems of the same kind are merged
 
 export const STATE_NAMES = {
   active: "active",
@@ -51,10 +52,12 @@ export function meshOf(snapshot) {
     machines: machinesOf(nodes),
     agents: nodes.flatMap((node) => node.agents),
   };
+  const problems = problemsOf(mesh);
   return {
     ...mesh,
     agent_count: mesh.agent_count - sum(departed, (node) => node.agents.length),
-    problems: problemsOf(mesh),
+    problems: merged(problems, snapshot.round_s > 1),
+    allProblems: problems,
   };
 }
 
@@ -102,7 +105,7 @@ const UNANSWERED =
 function problemsOf({ node_id: gateway, nodes, jobs_without_worker: jobs }) {
   const found = new Map();
   const add = (node, key, since, text) => {
-    if (!found.has(key)) found.set(key, { nodes: new Set(), since, text });
+    if (!found.has(key)) found.set(key, { kind: key.split(" ")[0], nodes: new Set(), since, text });
     found.get(key).nodes.add(node);
   };
   for (const { name, info, agents, problems, is_unanswered: isUnanswered } of nodes) {
@@ -119,6 +122,18 @@ function problemsOf({ node_id: gateway, nodes, jobs_without_worker: jobs }) {
   for (const { kind, reason } of jobs ?? [])
     if (!found.has(`${kind} ${reason}`)) add(gateway, `${kind} ${reason}`, null, reason);
   return [...found.values()];
+}
+
+export const problemsOn = (mesh, name) => mesh.allProblems.filter((problem) => problem.nodes.has(name));
+
+/** Texts name nodes and numbers, so one fault of a large mesh has many texts. Each node's page has its own. */
+function merged(problems, isLarge) {
+  if (problems.length <= MAX_PROBLEMS || !isLarge) return problems;
+  return [...groupBy(problems, (problem) => problem.kind).values()].map(([first, ...others]) => ({
+    ...first,
+    nodes: new Set([first, ...others].flatMap((problem) => [...problem.nodes])),
+    text: others.length ? `${first.text}\n${others.length} more of this kind: see the pages of their nodes.` : first.text,
+  }));
 }
 
 /** Empty only if every node was asked, has responded, and has no problem, and no job lacks a worker. */

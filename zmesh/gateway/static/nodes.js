@@ -2,7 +2,7 @@
 
 import { sparkline } from "./charts.js";
 import { $, byIndex, write, writeFacts, writeOrHide } from "./elements.js";
-import { STATE_NAMES, agentLink, agentName, compareNames, groupBy, sum } from "./mesh.js";
+import { STATE_NAMES, agentLink, agentName, compareNames, groupBy, problemsOn, sum } from "./mesh.js";
 import { href, nodeHref } from "./routes.js";
 import {
   MAX_ROWS,
@@ -97,8 +97,9 @@ export const nodeList = {
       machineRows(machine, (isExpanded ? machine.nodes : machine.unhealthy).filter(isWanted)),
     );
     write($("nodes-title"), filters.machine ? `Nodes of ${filters.machine}` : "Nodes");
-    fill($("node-list"), rows, (row) => row.address, NODE_COLUMNS, "No node matches.");
-    writeOrHide($("node-note"), isExpanded ? "" : "Select a machine to see all of its nodes.");
+    fill($("node-list"), rows.slice(0, MAX_ROWS), (row) => row.address, NODE_COLUMNS, "No node matches.");
+    const notes = [truncation(rows.length, "row"), !isExpanded && "Select a machine to see all of its nodes."];
+    writeOrHide($("node-note"), notes.filter(Boolean).join(" "));
 
     const departed = mesh.departed
       .filter(isWanted)
@@ -128,10 +129,7 @@ export const nodePage = {
     const address = [info.address && `${info.address}:${info.port}`, CONNECTIONS[info.connection]]
       .filter(Boolean)
       .join(", ");
-    fillProblems(
-      $("node-problems"),
-      mesh.problems.filter((problem) => problem.nodes.has(name)),
-    );
+    fillProblems($("node-problems"), problemsOn(mesh, name));
     writeFacts($("node-facts"), {
       Machine: [[parts[1], href(["nodes"], { machine: parts[1] })]],
       Serves: node.serves,

@@ -11,6 +11,7 @@ import { amount, known, milliseconds, plural } from "./tables.js";
 const MAX_FUNCTIONS = 6;
 const MAX_NAMED_NODES = 12; // in a larger mesh, each node is a square
 const MAX_CARDS = 40; // with more machines, each has only its name and its nodes
+const MAX_MACHINES = 100; // with more, the map has only the first, beginning with the unhealthy ones
 const MIN_RING_WIDTH = 720;
 // By the number of machines, their grid areas. The middle stays free for the lines.
 const RINGS = {
@@ -46,7 +47,8 @@ export const overview = {
 
 function drawMap(mesh) {
   const ring = $("map").clientWidth >= MIN_RING_WIDTH ? RINGS[mesh.machines.length] : undefined;
-  const machines = ring ? mesh.machines.toSorted((one, other) => compareNames(one.name, other.name)) : mesh.machines;
+  const first = mesh.machines.slice(0, MAX_MACHINES);
+  const machines = ring ? mesh.machines.toSorted((one, other) => compareNames(one.name, other.name)) : first;
   const layout = ring ? "ring" : machines.length > MAX_CARDS ? "compact" : "grid";
   const areNamed = mesh.nodes.length <= MAX_NAMED_NODES;
   set($("machines"), { "data-layout": layout, "data-nodes": areNamed ? "named" : "squares" });
@@ -74,7 +76,8 @@ function drawMap(mesh) {
   const lines = ring ? linesOf(mesh) : [];
   drawLines(lines);
   const notes = [
-    `${plural(mesh.nodes.length, "node")} on ${plural(machines.length, "machine")}.`,
+    `${plural(mesh.nodes.length, "node")} on ${plural(mesh.machines.length, "machine")}.`,
+    first.length < mesh.machines.length && `Showing ${first.length}, unhealthy ones first: search the others under Nodes.`,
     !areNamed && "Each square is a node.",
     lines.some((line) => line.kind === "traffic") && "Lines show traffic.",
     lines.some((line) => line.kind === "relay") && "A dashed line leads to a relay.",

@@ -17,6 +17,7 @@ import { clock, plural } from "./tables.js";
 import { TopicPage, topicList } from "./topics.js";
 
 const POLL_MS = 3000;
+const REST_FACTOR = 4; // a view may ask every node of a large mesh, so it then rests this many times as long as it loaded
 const TYPING_MS = 150; // after a change of a filter, until the view is loaded
 const RETRY_MS = 2000;
 const SILENCE_MS = 6000; // without a snapshot, after which the page warns
@@ -116,7 +117,8 @@ function updateView() {
     $("summary"),
     `${plural(mesh.nodes.length, "node")}, ${plural(mesh.agent_count, "agent")}: ${concerns || "all healthy"}`,
   );
-  write($("observer"), `As seen by ${mesh.node_id}`);
+  const turns = mesh.round_s > 1 ? `, which asks each node every ${mesh.round_s} s` : "";
+  write($("observer"), `As seen by ${mesh.node_id}${turns}`);
   set($("summary"), { "data-healthy": !concerns });
   document.title = [route.parts.slice(1).join("/") || currentMenuEntry().textContent, "zmesh", concerns]
     .filter(Boolean)
@@ -136,11 +138,13 @@ async function poll() {
   const timer = pollTimer;
   const view = VIEWS[viewId()];
   if (!mesh || document.hidden || !view.load) return;
+  const began = performance.now();
   const error = await view.load(route, mesh).catch((thrown) => thrown);
   if (timer !== pollTimer) return;
+  const restMs = mesh.round_s > 1 ? REST_FACTOR * (performance.now() - began) : 0;
   const isFinal = error && (isRefusal(error) || error.problem?.error === "UnknownJob");
   if (isFinal) for (const part of $(viewId()).querySelectorAll("[data-optional]")) part.hidden = true;
-  else pollTimer = setTimeout(poll, view.pollMs ?? POLL_MS);
+  else pollTimer = setTimeout(poll, Math.max(view.pollMs ?? POLL_MS, restMs));
   writeOrHide($("view-error"), error?.message);
 }
 

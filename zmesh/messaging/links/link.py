@@ -63,6 +63,7 @@ from zmesh.messaging.protocol.session import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
 
+RELEASED_IDLE_S: Final = 0.05  # lets a released connection send its last acknowledgement
 LEAVE_LINGER_MS: Final = 500
 HIGH: Final = int(MessagePriority.HIGH)
 # No record has this number. To get an acknowledgement from the peer, a link sends the no-op ``AskOutcome(NO_RECORD)``.
@@ -126,6 +127,7 @@ class Link(FrameOutbox):
         "_is_budget_open",
         "_large",
         "_normal_frame_bytes",
+        "_released_at",
         "_reserve",
         "_runtime",
         "_sent_waiters",
@@ -194,6 +196,8 @@ class Link(FrameOutbox):
         self._unnumbered_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
+        # The next record numbers of both directions when ``release`` was called.
+        self._released_at = (0, 0)
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
         self.controls: list[TopicControl] = []
         self.repairs: list[bytes] = []
@@ -645,12 +649,26 @@ class Link(FrameOutbox):
             self._send_probe()
         if self._congestion.handle_timeout(now):
             self._update_room()
-        unused_s = now - self.connection.last_used
-        if self.transport.is_open and self.is_idle() and unused_s > self._table.idle_link_s:
+        idle_s = RELEASED_IDLE_S if self.is_released and self.transport.is_connected else self._table.idle_link_s
+        if self.transport.is_open and self.is_idle() and now - self.connection.last_used > idle_s:
             self.connection.close_idle()
         is_awake = self.transport.is_open or not self.is_idle()
-        idle_at = self.connection.last_used + self._table.idle_link_s if is_awake else None
+        idle_at = self.connection.last_used + idle_s if is_awake else None
         return earliest(self.sending.next_deadline(), self._congestion.next_deadline(), idle_at)
+
+    def release(self) -> None:
+        """Close the connection as soon as it is idle. Any further record, in either direction, cancels this."""
+        self._released_at = (self.next_record, self.received_below)
+        self._timers.wake()
+
+    def renew_release(self) -> None:
+        """Keep a release in force in spite of the records that have arrived since, unless this node has sent one."""
+        if self._released_at[0] == self.next_record:
+            self.release()
+
+    @property
+    def is_released(self) -> bool:
+        return self._released_at == (self.next_record, self.received_below)
 
     def is_idle(self) -> bool:
         """Whether the link has nothing to send, and expects no acknowledgement."""
@@ -745,6 +763,8 @@ class Link(FrameOutbox):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
         self.connection.mark_connected()
+        if self.is_released:
+            self._timers.wake()
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare(0)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from zmesh.base.process.tasks import MAX_QUERIED
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
@@ -22,6 +24,7 @@ from zmesh.messaging.protocol.frames import (
     LossReport,
     MessageReport,
     PolicyReport,
+    ReleaseConnection,
     ReplicaReport,
     RulingsReport,
     TopicsReport,
@@ -71,6 +74,9 @@ class NodeRpc:
 
     A call has no timeout of its own: wrap it in ``asyncio.timeout``. To serve a type of request, register a handler
     with ``RecordDispatcher.register_control``.
+
+    Connections that were opened only for calls form a pool of ``MAX_QUERIED``. When the pool is full, a call to another
+    node closes the least recently used connection, in both directions. Use ``query_each`` to call many nodes.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry) -> None:
@@ -80,8 +86,10 @@ class NodeRpc:
         self._tickets = count(1)
         # These calls are waiting for a reply. Each key is (id of the called node, reply type, ticket).
         self.pending: dict[tuple[str, type, int], _PendingCall] = {}
+        self._pool: dict[str, None] = {}  # the least recently called node first
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
+        plane.dispatcher.register_control(ReleaseConnection, self._handle_release)
         plane.dispatcher.on_session_lost.append(self._fail_calls)
 
     def link_to(self, node_id: str) -> Link:
@@ -122,18 +130,51 @@ class NodeRpc:
     ) -> R:
         link = self.link_to(node_id)
         link.check_open()
+        self._add_to_pool(link)
         ticket = next(self._tickets)
         key = node_id, reply_type, ticket
         future: asyncio.Future[R] = self._loop.create_future()
         self.pending[key] = _PendingCall(future, link.next_record, on_part)
         try:
+            self._trim_pool()
             link.append_control(make_request(ticket))
             return await future
         finally:
             del self.pending[key]
+            self._trim_pool()
+
+    def _add_to_pool(self, link: Link) -> None:
+        node_id = link.node_id
+        if node_id in self._pool or link.is_released or not link.transport.is_open:
+            self._pool.pop(node_id, None)
+            self._pool[node_id] = None
+
+    def _trim_pool(self) -> None:
+        if len(self._pool) > MAX_QUERIED:
+            in_use = {called for called, _, _ in self.pending}
+            for unused in [name for name in self._pool if name not in in_use][: len(self._pool) - MAX_QUERIED]:
+                del self._pool[unused]
+                self._release(unused)
+
+    def _release(self, node_id: str) -> None:
+        """Close the connections to and from a node. An earlier version closes its own only after ``idle_link_s``."""
+        link = self._links.get(node_id)
+        node = self._registry.table.nodes.get(node_id)
+        if link is None or node is None or not link.transport.is_open:
+            return
+        if node.record.is_revision_7:
+            with suppress(NetworkError):
+                link.append_control(ReleaseConnection())
+        link.release()
+
+    def _handle_release(self, outbox: Outbox, _request: ReleaseConnection) -> None:
+        if (link := self._links.get(outbox.origin.node_id)) is not None:
+            link.release()
 
     def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
         call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
+        if call is None and (link := self._links.get(outbox.origin.node_id)) is not None:
+            link.renew_release()  # a reply that comes after its timeout is no new use of the connection
         if call is None or call.future.done():
             return
         if call.on_part is None or call.on_part(reply):

@@ -988,6 +988,7 @@ class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31)
     # ``after`` is the highest revision of the statistics received so far.
     epoch: _Number
     after: _Number
+    waits: bool = True  # False asks for an answer at once, even if nothing has changed. Ignored before revision 7.
 
 
 class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
@@ -1045,6 +1046,10 @@ class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
     is_last: bool
 
 
+class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=40):
+    """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -1081,6 +1086,7 @@ ControlMessage = (
     | HistoryReport
     | AskTopics
     | TopicsReport
+    | ReleaseConnection
 )
 
 

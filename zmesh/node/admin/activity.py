@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from heapq import nlargest
 from typing import Final, TypeVar
 
@@ -13,6 +14,7 @@ from msgspec.structs import astuple, replace
 
 from zmesh.base.incidents import Incident
 from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.process.tasks import query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
@@ -41,7 +43,6 @@ REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
 WITHHELD: Final = (
     "the policy does not give this node the 'administer' permission: run 'zmesh doctor' on that machine for details"
 )
-TOO_MANY: Final = f"not queried, because of the limit of {MAX_REPORTED} nodes: run the command on that machine"
 
 T = TypeVar("T")
 
@@ -142,13 +143,12 @@ class MeshActivity:
         records = [
             each for each in self._registry.table.present_records() if not each.client and each.node_id != self._own
         ]
-        reported = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
+        reported = await query_each(partial(self._losses_of, timeout_s=timeout_s), records)
         if on_unreached is not None:
             off = await self._propagation.absent([each.node_id for each in records])
             failed = [each for each in reported if isinstance(each, Unreached)]
             unreached = [
                 *(each for each in failed if self._propagation.is_awaited(each.node_id)),
-                *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
                 *(Unreached(name, "off", "offline or unreachable") for name in off),
             ]
             for each in sorted(unreached, key=lambda each: each.node_id):

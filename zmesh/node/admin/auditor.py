@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.model import NodeStatus
+from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, Refused, UsageError
@@ -455,7 +456,7 @@ class Auditor:
         else:
             signed = await self._order_reset(machine, reason, timeout_s)
         await self.witness.accept(signed)
-        answers = await asyncio.gather(*(self.witness.send_reset(name, signed) for name in others))
+        answers = await query_each(lambda name: self.witness.send_reset(name, signed), others)
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
         later = [
             Unreached(

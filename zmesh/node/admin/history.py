@@ -8,7 +8,8 @@ so they survive when a worker crashes or is redeployed.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from zmesh.base.function_history import MAX_SERIES, MINUTE_MS, FunctionHistory, HistoryTotals, MinuteRecord, SeriesKey
 from zmesh.base.model import NodeInfo, NodeStatus
+from zmesh.base.process.tasks import MAX_QUERIED, QueryTurns
 from zmesh.errors import NetworkError
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, UNRESPONSIVE
 from zmesh.messaging.links.data_plane import DataPlane
@@ -32,6 +34,9 @@ POLL_INTERVAL_S: Final = 5.0
 FIRST_REPORT_S: Final = 1.0
 # The collector remembers its read position for this many departed nodes, in case they were only partitioned.
 MAX_DEPARTED: Final = 256
+# In a large mesh, the collector visits about this many nodes with statistics per second, and as many without.
+VISITS_PER_S: Final = 4.0
+VISIT_TIMEOUT_S: Final = 5.0
 
 
 class HistoryReporter:
@@ -76,7 +81,7 @@ class HistoryReporter:
         """Return the statistics that have changed since revision ``request.after``, or None if nothing has changed."""
         is_known = request.epoch == self._epoch
         changes = self._recorder.changes(request.after if is_known else 0)
-        if is_known and not changes:
+        if is_known and not changes and request.waits:
             return None
         records = []
         room = REPORT_BYTES
@@ -104,7 +109,11 @@ class _HistoryCursor:
 
 
 class HistoryCollector:
-    """Polls all nodes for their function statistics, from the first ``read`` until this node leaves."""
+    """Polls all nodes for their function statistics, from the first ``read`` until this node leaves.
+
+    In a small mesh, each node holds a long poll until its statistics change. That needs a connection to every node, so
+    in a large mesh the collector *visits* the nodes in turns, and asks for an immediate answer.
+    """
 
     def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc) -> None:
         self._runtime = plane.runtime
@@ -117,6 +126,8 @@ class HistoryCollector:
         self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
+        self._turns = QueryTurns()
+        self._reporting: set[str] = set()  # the followed nodes that serve functions, or have reported statistics
         self._is_started = False
         self._has_functions = False  # Polling starts once the mesh has a function.
 
@@ -178,6 +189,7 @@ class HistoryCollector:
                 return
             task.cancel()
             del self._followers[name]
+            self._reporting.discard(name)
             self._end_first_report(name)
             self._forget_departed(name)
         if is_wanted:
@@ -199,13 +211,32 @@ class HistoryCollector:
 
     async def _follow(self, node_id: str, cursor: _HistoryCursor) -> None:
         while node_id in self._registry.table.nodes:
-            with suppress(NetworkError):
-                if not await self._is_supported(node_id):
-                    cursor.epoch = 0
-                    break
-                await self._poll(node_id, cursor)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            with suppress(NetworkError, TimeoutError):
+                async with self._visit() if self._is_visited(node_id) else nullcontext():
+                    if not await self._is_supported(node_id):
+                        cursor.epoch = 0
+                        break
+                    await self._poll(node_id, cursor)
+            await asyncio.sleep(self._interval_s(node_id, cursor))
         self._end_first_report(node_id)
+
+    def _is_visited(self, node_id: str) -> bool:
+        return len(self._followers) > MAX_QUERIED and node_id != self._runtime.node_id
+
+    @asynccontextmanager
+    async def _visit(self) -> AsyncIterator[None]:
+        async with self._turns.turn(), asyncio.timeout(self._runtime.with_min_wait(VISIT_TIMEOUT_S)):
+            yield
+
+    def _interval_s(self, node_id: str, cursor: _HistoryCursor) -> float:
+        """The time until the next poll. The few workers of a large fleet are not kept waiting by its other nodes."""
+        if not self._is_visited(node_id):
+            return POLL_INTERVAL_S
+        node = self._registry.table.nodes.get(node_id)
+        if cursor.latest or (node is not None and node.record.serves_functions):
+            self._reporting.add(node_id)
+        competing = self._reporting if node_id in self._reporting else self._followers
+        return max(POLL_INTERVAL_S, len(competing) / VISITS_PER_S)
 
     async def _is_supported(self, node_id: str) -> bool:
         if node_id == self._runtime.node_id:
@@ -216,9 +247,10 @@ class HistoryCollector:
         return SUPPORTS_HISTORY in activity.numbers
 
     async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
-        """Poll a node for reports. Raises ``NetworkError`` when the session with the node ends."""
+        """Poll a node for reports; during a visit, only until it has no more. Raises ``NetworkError``."""
         while True:
-            request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision)
+            waits = not self._is_visited(node_id)
+            request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision, waits=waits)
             if node_id == self._runtime.node_id:
                 report = await self._reporter.local_report(request(0))
             else:
@@ -227,6 +259,8 @@ class HistoryCollector:
             self._add(node_id, cursor, report)
             if not report.has_more:
                 self._end_first_report(node_id)
+                if not waits:
+                    return
                 await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
 
     def _add(self, node_id: str, cursor: _HistoryCursor, report: HistoryReport) -> None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord
 from zmesh.errors import KeystoreError, NetworkError
@@ -28,6 +29,7 @@ from zmesh.security.rulings_file import Rulings
 
 OWN_S: Final = 5.0  # for the control thread of this node, which needs milliseconds
 FIRST_POLL_S: Final = 0.02
+LATE_TURN_S: Final = 2.0  # for a node of a large mesh whose turn comes when the timeout is nearly over
 LONGEST_POLL_S: Final = 0.5
 OFF: Final = "offline or unreachable: will be updated when it reconnects"
 NOT_STORED: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
@@ -87,7 +89,12 @@ class PropagationCheck:
             return Reach(
                 (), (Unreached(own, "silent", "it has not loaded the change yet, so no other node has been notified"),)
             )
-        verdicts = await asyncio.gather(*(self._confirm(record, until, timeout_s, ignored) for record in records))
+        least_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), LATE_TURN_S))
+
+        async def confirm(record: NodeRecord) -> Unreached | None:
+            return await self._confirm(record, max(until - self._runtime.clock(), least_s), timeout_s, ignored)
+
+        verdicts = await query_each(confirm, records)
         reached = [
             machine_of(record.node_id) if record.client else record.node_id
             for record, verdict in zip(records, verdicts, strict=True)
@@ -151,7 +158,7 @@ class PropagationCheck:
                 return
             await asyncio.sleep(FIRST_POLL_S)
 
-    async def _confirm(self, record: NodeRecord, until: float, timeout_s: float, ignored: str) -> Unreached | None:
+    async def _confirm(self, record: NodeRecord, wait_s: float, timeout_s: float, ignored: str) -> Unreached | None:
         name = record.node_id
         if not record.has_policies:
             return Unreached(name, "earlier_version", IGNORES)
@@ -159,7 +166,7 @@ class PropagationCheck:
             return Unreached(name, "earlier_version", f"runs an older version that {ignored}: upgrade it")
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
-            async with asyncio.timeout(max(until - self._runtime.clock(), FIRST_POLL_S)):
+            async with asyncio.timeout(wait_s):
                 while not self._registry.table.is_gone(name):
                     report = await self._report_of(record)
                     if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):

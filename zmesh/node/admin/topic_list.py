@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from zmesh.base.process.tasks import query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import matches, overlaps
 from zmesh.errors import NetworkError
@@ -56,7 +57,9 @@ class TopicList:
         checked_group(pattern)
         records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)
         entries: dict[str, list[Entry]] = {record.node_id: [] for record in records}
-        failures = await asyncio.gather(*(self._ask(one, pattern, timeout_s, entries[one.node_id]) for one in records))
+        failures = await query_each(
+            lambda record: self._ask(record, pattern, timeout_s, entries[record.node_id]), records
+        )
         return entries, [each for each in failures if each and self._registry.table.is_present(each.node_id)]
 
     async def _ask(self, record: NodeRecord, pattern: str, timeout_s: float, entries: list[Entry]) -> Unreached | None:

@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation, Refused
 from zmesh.messaging.links.data_plane import DataPlane
@@ -144,9 +145,7 @@ class Witness:
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_reset()
         proof, ended = (own.proof, own.reset.ended) if own is not None else (b"", ())
-        reports = await asyncio.gather(
-            *(self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)) for name in names)
-        )
+        reports = await query_each(lambda name: self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)), names)
         found = [
             checkpoint
             for report in filter(None, reports)
