@@ -35,12 +35,13 @@ from msgspec.structs import replace
 from tests.subjects.membership import MembershipMesh
 from zmesh.base.config import PRESETS, MembershipSettings
 from zmesh.base.records import Accusation, AccusationReason, Alive, Departure, MemberEventKind
-from zmesh.registry.protocol.codec import encode_membership
+from zmesh.registry.protocol.codec import encode_membership, encode_record
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Heartbeat, MembershipMessage, ProbeOutcome, Proposal, SendToNode, signed
-from zmesh.registry.protocol.view import RecordStore
+from zmesh.registry.protocol.view import NodeKind, RecordStore
 from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
+from zmesh.testing.environment import make_record
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------
 
@@ -53,12 +54,22 @@ ZMTP_CURVE_BYTES: Final = 35
 # This is the TCP/IP overhead per frame: the headers of one data packet and one ACK. It assumes IPv4 and TCP timestamps.
 TCP_IP_BYTES: Final = 104
 CERTIFICATE: Final = b"c" * 300  # the size of a real node certificate
+RECORD: Final = encode_record(replace(make_record("node", 0, "host"), sparse_heartbeats=True))
 SIZE_CACHE_ENTRIES: Final = 64
 LOSSY_LAN: Final = Conditions(LAN.delay, loss=0.05)
 
 
 class UnfetchedRecords(RecordStore):
-    """A stub that never fetches membership records, so that the benchmark measures only gossip traffic."""
+    """A stub that never fetches membership records, so that the benchmark measures only gossip traffic.
+
+    It takes every node for a server of this version.
+    """
+
+    def kind_of(self, alive: Alive) -> NodeKind:
+        return NodeKind.SERVER
+
+    def accepts_pauses(self, node_id: str) -> bool:
+        return True
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Ignore the changes."""
@@ -105,6 +116,7 @@ class SimulatedMesh:
             self.world, settings or MembershipSettings(), machine_class=machine_class, is_observed=False
         )
         self.mesh.certificate = CERTIFICATE
+        self.mesh.record_of = lambda node_id: RECORD
         self.sizes = Sizes()
         self.mesh.size_of = self.sizes
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
@@ -167,13 +167,18 @@ class MembershipMesh:
         self.told: list[tuple[float, str, NotifyMember]] = []  # true time, the node that reported, what
         self.reports: list[tuple[str, ReportIncident]] = []
 
-    def place(self, layout: Mapping[str, tuple[str, NodeKind]]) -> None:
-        """Give each node its machine and its kind. Otherwise all act as earlier versions, whose records say neither."""
+    def place(self, layout: Mapping[str, tuple[str, NodeKind]], released: Container[str] = ()) -> None:
+        """Give each node its machine and its kind. Otherwise all act as earlier versions, whose records say neither.
+
+        The ``released`` nodes act as version 0.6, which knows no pauses between heartbeats.
+        """
 
         def record_of(node_id: str) -> bytes:
             kind = layout[node_id][1]
             record = make_record(node_id, 0, "host")
             is_sparse = kind is not NodeKind.EARLIER
+            if is_sparse and node_id not in released:
+                record = replace(record, protocol_revision=7)
             return encode_record(replace(record, client=kind is NodeKind.CLIENT, sparse_heartbeats=is_sparse))
 
         self.record_of = record_of
@@ -474,6 +479,18 @@ def _update_in_place(world: World, fault: Fault) -> None:
         host.call(host.process.update, host.process.mesh.record_of(host.identity))
 
 
+def _scale_down(world: World, fault: Fault) -> Callable[[], None]:
+    """Several nodes leave at once, and later join again."""
+    leaving = fault.hosts[: len(world.hosts) // 3]
+    restarts = [_leave(world, replace(fault, hosts=(name,))) for name in leaving]
+
+    def scale_up() -> None:
+        for restart in restarts:
+            restart()
+
+    return scale_up
+
+
 class MachinesMembershipSubject(MembershipSubject):
     """Servers, clients and earlier versions on up to eight machines. With some seeds, the view is wide at times."""
 
@@ -491,6 +508,27 @@ class MachinesMembershipSubject(MembershipSubject):
         self.mesh.place(
             {name: (f"m{chance.randrange(machines)}", kind) for name, kind in zip(names, kinds, strict=True)}
         )
+
+
+class ResizingMembershipSubject(MachinesMembershipSubject):
+    """Servers of this version and of version 0.6, whose mesh keeps shrinking to a small one, and growing again."""
+
+    settings: ClassVar[Settings] = replace(
+        MembershipSubject.settings,
+        subject="membership-resizing",
+        nodes=16,
+        settle_s=60.0,
+        draws=(*MembershipSubject.settings.draws, *[Draw("scale_down", 0, (5.0, 20.0))] * 4),
+    )
+    kinds: ClassVar[Mapping[str, Begin]] = {**MachinesMembershipSubject.kinds, "scale_down": _scale_down}
+
+    def place(self, names: Sequence[str]) -> None:
+        chance = random.Random(self.scenario.seed)
+        machines = chance.choice((3, 8, 1000))
+        released = chance.sample(names, chance.choice((0, 0, len(names) // 3)))
+        near_size = chance.choice((4, len(names) - 2, len(names) - 4))
+        self.mesh = MembershipMesh(self.world, replace(self.timings, near_size=near_size, steady_s=4.0))
+        self.mesh.place({name: (f"m{chance.randrange(machines)}", NodeKind.SERVER) for name in names}, released)
 
 
 class WideMembershipSubject(MembershipSubject):

@@ -446,7 +446,7 @@ class ControlProcess(MachineProcess):
         first = host.world.machine(host.name)[0]
         if first is not host:
             record = replace(record, machine=first.address)
-        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True)
+        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")

@@ -60,6 +60,7 @@ def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:
 SUBJECTS: Final = {
     "membership": "tests.subjects.membership:MembershipSubject",
     "membership-machines": "tests.subjects.membership:MachinesMembershipSubject",
+    "membership-resizing": "tests.subjects.membership:ResizingMembershipSubject",
     "membership-wide": "tests.subjects.membership:WideMembershipSubject",
     "reachability": "tests.subjects.reachability:ReachabilitySubject",
     "reachability-wide": "tests.subjects.reachability:WideReachabilitySubject",

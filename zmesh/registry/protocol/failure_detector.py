@@ -9,7 +9,8 @@ A node also *probes* a silent neighbour by opening a TCP connection to its port.
 connection is accepted. If the process has exited, the connection is refused. If the machine is down, nothing answers.
 
 In a small mesh, most neighbours send this node no regular heartbeats (see ``monitoring.py``). To check such a
-neighbour, this node sends a *poll*: a heartbeat that asks for an answer.
+neighbour, this node sends a *poll*: a heartbeat that asks for an answer. In a wide mesh, each heartbeat announces a
+*pause*, during which other neighbours get the heartbeats. Silence counts from the end of the pause, and a poll ends it.
 """
 
 from __future__ import annotations
@@ -43,6 +44,11 @@ LOSSY_SHARE: Final = 0.5
 # This placeholder sequence number means that no heartbeat has arrived yet. An unscheduled heartbeat (a poll) has the
 # number -1. If this placeholder were -2, a poll would look like the next heartbeat in sequence.
 NONE_YET: Final = -3
+# A new neighbour gets this many heartbeats without pauses, because it may not have the view yet, and would miss them.
+FIRST_BEATS: Final = 3
+# A neighbour that was pausing has this share of a leader's ``ask_wait_s`` to answer a poll. The rest is left for the
+# query and the accusation to travel.
+ANSWER_SHARE: Final = 0.5
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
@@ -52,8 +58,10 @@ class Neighbour:
     """What this node knows about the health of one neighbour."""
 
     __slots__ = (
+        "accepts_pauses",
         "alerted_at",
         "alive",
+        "answer_by",
         "ask_at",
         "asked_by",
         "counts_losses",
@@ -72,10 +80,13 @@ class Neighbour:
         "monitored_until",
         "number",
         "older_heard_at",
+        "paused_until",
         "poll_at",
         "probe",
         "rulings",
+        "skips",
         "timings",
+        "unpaused_beats",
         "used_until",
         "watch",
     )
@@ -101,6 +112,15 @@ class Neighbour:
         # This is when another node last reported the neighbour as silent.
         self.alerted_at = -FOREVER
         self.heard_at = now
+        # The neighbour's last heartbeat has announced a pause until this time. The next one is due an interval later.
+        self.paused_until = -FOREVER
+        # A leader's query has ended the pause, so the neighbour is not accused before it could answer by this time.
+        self.answer_by = -FOREVER
+        # These three fields are about the heartbeats that this node sends: whether they may pause, how many of them
+        # still skip the neighbour, and how many it gets before the next pause.
+        self.accepts_pauses = False
+        self.skips = 0
+        self.unpaused_beats = FIRST_BEATS
         # This is when the neighbour last sent a message with a lower incarnation number than expected.
         self.older_heard_at = -FOREVER
         self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
@@ -118,6 +138,11 @@ class Neighbour:
         self.rulings = -1
         self.probe: ProbeOutcome | None = None
         self.reset_loss_count()
+
+    @property
+    def silent_since(self) -> float:
+        """The time from which the neighbour's silence counts. During a pause, it is in the future."""
+        return max(self.heard_at, self.paused_until)
 
     @property
     def may_be_replaced(self) -> bool:
@@ -168,10 +193,10 @@ class Neighbour:
         """The time of the next poll, if the neighbour is monitored. The first poll need not wait for silence."""
         if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
-        return max(self.poll_at, self.heard_at + self.poll_after_s)
+        return max(self.poll_at, self.silent_since + self.poll_after_s)
 
     def reset_loss_count(self) -> None:
-        # All three hold heartbeat sequence numbers. ``number`` is the latest that has arrived.
+        # All three hold heartbeat sequence numbers. ``number`` is the latest that has arrived, or that a pause skips.
         self.first = self.number = NONE_YET
         self.lost: tuple[int, ...] = ()
 
@@ -188,6 +213,11 @@ class Neighbour:
             kept = [lost for lost in self.lost if lost > number - WINDOW]
             self.lost = (*kept, *range(max(self.number, number - WINDOW) + 1, number))
         self.number = max(self.number, number)
+
+    def pause(self, now: float, number: int, beats: int) -> None:
+        """Record that so many heartbeats after ``number`` will skip this node. They do not count as lost."""
+        self.paused_until = now + beats * self.timings.interval_s
+        self.number = max(self.number, number + beats)
 
     def _lost_of(self, window: int) -> int:
         return sum(1 for lost in self.lost if lost > self.number - window)
@@ -250,6 +280,9 @@ class FailureDetector:
         # ``contacts`` lists the neighbours that get every heartbeat. ``all_contacts`` also lists those that get fewer.
         self.contacts: tuple[Contact, ...] = ()
         self.all_contacts: tuple[Contact, ...] = ()
+        # In a wide view, these neighbours are in neither list, because they take turns at getting the heartbeats.
+        self.fast_rotation: list[Neighbour] = []
+        self.slow_rotation: list[Neighbour] = []
         # This is true while a neighbour's membership record is missing. Call ``plan`` again when the record arrives.
         self.lacks_records = False
         # This is Lifeguard's local health score, where 0 means healthy. The score rises when this node itself seems
@@ -300,18 +333,24 @@ class FailureDetector:
         state = self.state
         is_sparse = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
+        may_pause = not is_small and state.accepts_pauses(state.own.node_id)
         for neighbour in self:
             if neighbour.kind is None:
                 neighbour.kind = state.kind_of(neighbour.alive) if is_sparse else NodeKind.EARLIER
+            is_sparse_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
+            neighbour.accepts_pauses = may_pause and is_sparse_too and state.accepts_pauses(neighbour.alive.node_id)
         kinds = {node_id: each.kind for node_id, each in self._neighbours.items()}
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
             neighbour = self._neighbours[node_id]
             self._set_watch(neighbour, watch)
-            is_polled = is_sparse and (is_small or watch is Watch.SLOW)
+            is_polled = is_sparse and (is_small or watch is Watch.SLOW or neighbour.accepts_pauses)
             neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s) if is_polled else FOREVER
         self.lacks_records = None in kinds.values()
-        self.contacts = tuple(each.alive.contact for each in self if each.watch is Watch.FAST)
-        self.all_contacts = tuple(each.alive.contact for each in self if each.watch in HEARTBEATS)
+        regular = [each for each in self if not each.accepts_pauses]
+        self.contacts = tuple(each.alive.contact for each in regular if each.watch is Watch.FAST)
+        self.all_contacts = tuple(each.alive.contact for each in regular if each.watch in HEARTBEATS)
+        self.fast_rotation = [each for each in self if each.accepts_pauses and each.watch is Watch.FAST]
+        self.slow_rotation = [each for each in self if each.accepts_pauses and each.watch is Watch.SLOW]
         state.beside = tuple(
             each.alive.node_id for each in self if each.watch in HEARTBEATS and each.kind is not NodeKind.EARLIER
         )
@@ -332,11 +371,14 @@ class FailureDetector:
         has_heartbeats = watch in HEARTBEATS
         if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
             # The neighbour must now respond sooner than before. Do not count its earlier silence against it.
-            neighbour.heard_at = now
+            if neighbour.paused_until > neighbour.heard_at:
+                neighbour.paused_until = now  # It may have failed during its pause, so this node cannot vouch for it.
+            else:
+                neighbour.heard_at = now
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = FOREVER
         else:
-            is_overdue = neighbour.watch in HEARTBEATS and neighbour.heard_at + neighbour.poll_after_s <= now
+            is_overdue = neighbour.watch in HEARTBEATS and neighbour.silent_since + neighbour.poll_after_s <= now
             neighbour.monitored_until = nextafter(now, FOREVER) if needs_answer or is_overdue else -FOREVER
         if neighbour.watch is not Watch.UNDECIDED:
             neighbour.reset_loss_count()
@@ -350,6 +392,7 @@ class FailureDetector:
         for neighbour in self._neighbours.values():
             is_long = late_s >= self.timings.suspect_after_s
             neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
+            neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
         self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     # -- signs of life -------------------------------------------------------------------------------------------------
@@ -454,16 +497,21 @@ class FailureDetector:
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
         """Check whether a neighbour is alive, on behalf of a membership leader that has asked about it."""
+        if neighbour.paused_until > neighbour.heard_at:
+            # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
+            neighbour.paused_until = -FOREVER
+            neighbour.answer_by = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
         may_be_busy = self.state.now < self._busy_until(neighbour)
         if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
             # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
             self.ask(neighbour)
-        if neighbour.watch is Watch.FAST or neighbour.is_suspect:
+        if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
             self.shorten_timeout(neighbour.alive.node_id)
         else:
             # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
             self._ask_until_heard(neighbour)
-        if (may_be_busy or neighbour.watch is not Watch.FAST) and leader not in neighbour.asked_by:
+        is_missed = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
+        if (may_be_busy or not is_missed) and leader not in neighbour.asked_by:
             neighbour.asked_by += (leader,)
 
     def record_leave(self, left: Left) -> None:
@@ -490,7 +538,7 @@ class FailureDetector:
     def _busy_until(self, neighbour: Neighbour) -> float:
         """Return the time until which a silent neighbour with an open port counts as busy, instead of failed."""
         limit_s = self.state.busy_limit_of(neighbour.alive.node_id)
-        return neighbour.heard_at + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
+        return neighbour.silent_since + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
 
     def _is_busy(self, neighbour: Neighbour) -> bool:
         is_frozen = neighbour.is_suspect and neighbour.probe is ProbeOutcome.OPEN
@@ -517,7 +565,9 @@ class FailureDetector:
         state.effects.append(ProbePort(neighbour.alive.contact))
 
     def _poll(self, neighbour: Neighbour) -> None:
+        """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
         state = self.state
+        neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
         if neighbour.poll_at < FOREVER:
             neighbour.poll_at = state.now + neighbour.timings.interval_s
         state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
@@ -535,6 +585,12 @@ class FailureDetector:
                 self.check(neighbour)
             if is_lost_too and neighbour.ask_at == FOREVER and self._is_busy(neighbour):
                 neighbour.ask_at = self.state.now + neighbour.poll_after_s
+
+    def _end_pauses(self) -> None:
+        """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
+        for each in self:
+            if each.heard_at < each.paused_until and self.state.now < each.paused_until + each.poll_after_s:
+                self._poll(each)
 
     def shorten_timeout(self, node_id: str) -> None:
         """Shorten the timeout of a silent neighbour, because other nodes also suspect that it has failed."""
@@ -590,7 +646,7 @@ class FailureDetector:
             if each.is_doubted:
                 return None
             if each.heard_at < each.monitored_until:
-                due = min(due, each.heard_at + each.timings.suspect_after_s)
+                due = min(due, each.silent_since + each.timings.suspect_after_s)
                 if each.poll_at < due:
                     due = min(due, each.next_poll_at)
         return due if due >= self.state.now else None
@@ -600,7 +656,7 @@ class FailureDetector:
 
     def _count_silent(self) -> int:
         now = self.state.now
-        silent = (each for each in self._monitored() if each.heard_at < now - each.timings.suspect_after_s)
+        silent = (each for each in self._monitored() if each.silent_since < now - each.timings.suspect_after_s)
         return sum(1 for each in silent if not self._is_busy(each))
 
     def _timeout_factor(self, silent: int) -> float:
@@ -615,12 +671,13 @@ class FailureDetector:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
-            return max(neighbour.heard_at + frozen_after_s * factor, self._busy_until(neighbour))
+            frozen_at = neighbour.silent_since + frozen_after_s * factor
+            return max(frozen_at, self._busy_until(neighbour), neighbour.answer_by)
         if neighbour.has_gaps:
             # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
             # Persistent losses are handled by ``check_losses``.
             factor *= 2.0
-        return neighbour.heard_at + neighbour.timings.accuse_after_s * factor
+        return max(neighbour.silent_since + neighbour.timings.accuse_after_s * factor, neighbour.answer_by)
 
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
@@ -630,8 +687,9 @@ class FailureDetector:
         is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
         if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
             self._check_others(neighbour)
-        if not neighbour.is_suspect and neighbour.heard_at + neighbour.timings.suspect_after_s <= now:
+        if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
             self._suspect(neighbour)
+            self._end_pauses()
             self._alert_others(neighbour)
         elif neighbour.ask_at <= now and not neighbour.is_accused:
             self.ask(neighbour)
@@ -725,7 +783,7 @@ class FailureDetector:
                 due = min(due, max(self.state.now, neighbour.next_poll_at))
             if neighbour.is_accused:
                 continue
-            suspect_after_s = neighbour.timings.suspect_after_s
-            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else neighbour.heard_at + suspect_after_s
+            suspect_at = neighbour.silent_since + neighbour.timings.suspect_after_s
+            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else suspect_at
             due = min(due, at, neighbour.ask_at)
         return due

@@ -102,6 +102,7 @@ class Membership:
         self.records = self.records_type(self.state, record)
         self.state.own_kind = kind_in(record)
         self.state.kind_of = self.records.kind_of
+        self.state.accepts_pauses = self.records.accepts_pauses
         self.state.busy_limit_of = self.records.busy_limit_of
         self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
         self._merger = ViewMerger(self.state, self._detector, self._self_state)
@@ -145,12 +146,12 @@ class Membership:
     def silent_for(self, silence_s: float) -> list[Contact]:
         """The monitored neighbours that were not heard for so long before the last input."""
         before = self.state.now - silence_s
-        return [each.alive.contact for each in self._detector if each.is_monitored and each.heard_at < before]
+        return [each.alive.contact for each in self._detector if each.is_monitored and each.silent_since < before]
 
     def silent_since(self, node_id: str) -> float | None:
         """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""
         neighbour = self._detector.get(node_id)
-        return neighbour.heard_at if neighbour is not None and neighbour.is_monitored else None
+        return neighbour.silent_since if neighbour is not None and neighbour.is_monitored else None
 
     def may_be_busy(self, node_id: str) -> bool:
         """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread."""
@@ -207,7 +208,8 @@ class Membership:
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at = now
-                neighbour.number = message.number
+                neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
+                neighbour.number = message.number + message.pause
                 if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
                     self._detector.postpone()
                     self._due = min(self._heartbeats.due, self._detector.due, self._rare_due)
@@ -399,6 +401,7 @@ class Membership:
         self._detector.heard(neighbour)
         if isinstance(message, Heartbeat) and message.number >= 0:
             neighbour.count(message.number)
+            neighbour.pause(self.state.now, message.number, message.pause)
 
     def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
         state = self.state
@@ -407,6 +410,7 @@ class Membership:
             return
         if message.wants_answer:
             state.send(sender, HeartbeatAnswer(state.own.incarnation, state.view.digest))
+            self._heartbeats.polled_by(sender)
         self.exchange.process_digest(sender, message.digest)
         if message.number >= 0:
             self._rulings.process_digest(sender, message.rulings)
@@ -478,7 +482,8 @@ class Membership:
             return False
         if reason is AccusationReason.LOSSY:
             return neighbour.is_sound
-        if not self._detector.has_heard_from(node_id):
+        # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
+        if not (neighbour.has_answered and self._detector.has_heard_from(node_id)):
             self._detector.investigate(neighbour, leader)
             return False
         return True

@@ -9,7 +9,7 @@ created.
 from __future__ import annotations
 
 import enum
-from typing import Annotated, TypeVar
+from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -38,6 +38,8 @@ from zmesh.base.records import (
     Statement,
     Unsigned,
 )
+
+MAX_PAUSE: Final = 3  # With eight neighbours, each heartbeat then still reaches two of them.
 
 _S = TypeVar("_S", Alive, Left, Accusation)
 
@@ -71,6 +73,7 @@ class Heartbeat(Struct, array_like=True, frozen=True, tag=32):
         tuple[tuple[Unsigned, Annotated[int, Meta(ge=0, le=MAX_LOAD)]], ...], Meta(max_length=MAX_LOADS)
     ] = ()
     rulings: Unsigned = 0  # digest of the rulings that the sender knows; 0 if it knows none
+    pause: Annotated[int, Meta(ge=0, le=MAX_PAUSE)] = 0  # how many of the next heartbeats skip this receiver
 
 
 class HeartbeatAnswer(Struct, array_like=True, frozen=True, tag=33):

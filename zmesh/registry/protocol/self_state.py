@@ -14,8 +14,17 @@ from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal
-from zmesh.registry.protocol.failure_detector import FailureDetector
-from zmesh.registry.protocol.messages import BumpIncarnation, Heartbeat, Hello, Refutation, SendToAll, outlives, signed
+from zmesh.registry.protocol.failure_detector import MIN_WINDOW, FailureDetector, Neighbour
+from zmesh.registry.protocol.messages import (
+    MAX_PAUSE,
+    BumpIncarnation,
+    Heartbeat,
+    Hello,
+    Refutation,
+    SendToAll,
+    outlives,
+    signed,
+)
 from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
@@ -310,6 +319,10 @@ class HeartbeatSender:
     """Sends heartbeats to the neighbours that expect them, and more often while this node is accused.
 
     Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
+
+    In a wide view, the neighbours take turns, two at a time, and each heartbeat tells its receiver how long the pause
+    until its next turn is. Somebody thus misses the first heartbeat after a failure, while the node sends a quarter as
+    many. A neighbour that polls has missed a heartbeat, and gets all of them for a while, so that it can count losses.
     """
 
     def __init__(
@@ -325,6 +338,7 @@ class HeartbeatSender:
         self._self_state = self_state
         self._rulings = rulings
         self._number = 0
+        self._slow_beats = 0
         self._slowdown = 1.0
         self._accused_until = -FOREVER
         self._refutations: dict[str, Refutation] = {}  # by leader, while this node is accused
@@ -338,6 +352,13 @@ class HeartbeatSender:
         self._refutations[leader] = refutation
         self._accused_until = self.state.now + ACCUSED_S / self._slowdown
         self.due = self.state.now
+
+    def polled_by(self, node_id: str) -> None:
+        """End a neighbour's pause, because it has asked for a heartbeat."""
+        neighbour = self._detector.get(node_id)
+        if neighbour is not None:
+            neighbour.skips = 0
+            neighbour.unpaused_beats = MIN_WINDOW
 
     def set_slowdown(self, slowdown: float) -> None:
         """See ``Membership.set_slowdown``. The planned heartbeats keep their real times."""
@@ -361,12 +382,12 @@ class HeartbeatSender:
         detector = self._detector
         self._number += 1
         is_accused = self._accused_until > state.now
-        contacts = self._audience(is_accused=is_accused)
-        if contacts and not self._self_state.is_out:
-            heartbeat = Heartbeat(
-                state.own.incarnation, self._number, state.view.digest, loads=self.loads, rulings=self._rulings()
-            )
-            state.effects.append(SendToAll(contacts, heartbeat))
+        for pause, contacts in self._audience(is_accused=is_accused).items():
+            if contacts and not self._self_state.is_out:
+                heartbeat = Heartbeat(
+                    state.own.incarnation, self._number, state.view.digest, False, self.loads, self._rulings(), pause
+                )
+                state.effects.append(SendToAll(contacts, heartbeat))
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
@@ -376,11 +397,11 @@ class HeartbeatSender:
         else:
             self._refutations.clear()
         self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
-        if not (detector.contacts or is_accused or self.loads):
+        if not (detector.contacts or detector.fast_rotation or is_accused or self.loads):
             self.due = self._slow_due
 
-    def _audience(self, *, is_accused: bool) -> tuple[Contact, ...]:
-        """The receivers of this heartbeat."""
+    def _audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
+        """The receivers of this heartbeat, by the pause that follows for them."""
         detector = self._detector
         now = self.state.now
         # A beat that comes before the slow one is due takes it along, unless another one will be in time too.
@@ -388,7 +409,14 @@ class HeartbeatSender:
         if is_slow_due:
             self._slow_due = now + detector.local_timings.interval_s / self._slowdown
         if not (self.loads or self._load_readers or is_accused):
-            return detector.all_contacts if is_slow_due else detector.contacts
+            audience = {0: detector.all_contacts if is_slow_due else detector.contacts}
+            _add_turn(audience, detector.fast_rotation, self._number)
+            if is_slow_due:
+                self._slow_beats += 1
+                _add_turn(audience, detector.slow_rotation, self._slow_beats)
+            return audience
+        for each in detector:
+            each.skips = 0
         readers = [
             each.alive
             for each in detector
@@ -396,4 +424,18 @@ class HeartbeatSender:
         ]
         names = dict.fromkeys(alive.node_id for alive in readers)
         self._load_readers = self._load_readers | names if self.loads else {}
-        return tuple(alive.contact for alive in readers)
+        return {0: tuple(alive.contact for alive in readers)}
+
+
+def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
+    """Add the neighbours whose pause is over. Each gets the pause that leads to its place in the rotation."""
+    turns = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
+    for place, neighbour in enumerate(rotation):
+        if neighbour.skips:
+            neighbour.skips -= 1
+            continue
+        if neighbour.unpaused_beats:
+            neighbour.unpaused_beats -= 1
+        else:
+            neighbour.skips = (place - beat - 1) % turns
+        audience[neighbour.skips] = (*audience.get(neighbour.skips, ()), neighbour.alive.contact)

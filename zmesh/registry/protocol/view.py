@@ -266,6 +266,7 @@ class MembershipState:
         self.is_excused: Callable[[str], bool] = lambda node_id: False  # it cannot dial this node, so it is silent
         self.own_kind = NodeKind.EARLIER
         self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER  # None without its record
+        self.accepts_pauses: Callable[[str], bool] = lambda node_id: False
         self.busy_limit_of: Callable[[str], float] = lambda node_id: 0.0
         # ``FailureDetector`` maintains these three sets of neighbours. The last two are empty in a wide view.
         self.beside: tuple[str, ...] = ()  # those on this node's rings of heartbeats
@@ -579,6 +580,13 @@ class RecordStore:
         """The kind of a present or lost member, or None until its record has arrived."""
         record_hash, record = self.records.get(alive.node_id, (b"", b""))
         return kind_in(record) if record_hash == alive.record_hash else None
+
+    def accepts_pauses(self, node_id: str) -> bool:
+        """Whether a node understands ``Heartbeat.pause``. Ask only once ``kind_of`` has found its present record."""
+        try:
+            return known_record(self.records[node_id][1]).is_revision_7
+        except (KeyError, ProtocolViolation):
+            return False
 
     def busy_limit_of(self, node_id: str) -> float:
         """A node's busy limit in seconds, or 0 if it serves no functions.

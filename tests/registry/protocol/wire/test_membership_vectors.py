@@ -51,15 +51,23 @@ def test_what_the_codec_reads_is_what_the_page_means() -> None:
     assert decode_membership(FRAMES["heartbeat"]) == Heartbeat(1700000000000, 77, 18446744073709551614)
     busy = Heartbeat(1700000000000, 78, 18446744073709551614, loads=((7, 12), (300, 1)))
     assert decode_membership(FRAMES["busy"]) == busy
+    assert decode_membership(FRAMES["pause"]) == Heartbeat(1700000000000, 79, 18446744073709551614, pause=3)
     body = decode_membership(FRAMES["view-update"])
     assert isinstance(body, ViewUpdate)
     assert isinstance(body.gone[0], Removal)
     assert body.gone[0].accusations[0].accuser == "lap/2"
 
 
-def test_a_heartbeat_of_a_node_that_reports_no_loads_is_read() -> None:
+def test_pause_of_more_than_three_heartbeats_is_refused() -> None:
+    fields = msgpack.unpackb(FRAMES["pause"][1:])
+    with pytest.raises(ProtocolViolation):
+        decode_membership(b"\x02" + msgpack.packb([*fields[:-1], 4]))
+
+
+@pytest.mark.parametrize("length", [5, 7])
+def test_shorter_heartbeat_of_an_earlier_version_is_read(length: int) -> None:
     fields = msgpack.unpackb(FRAMES["heartbeat"][1:])
-    assert decode_membership(b"\x02" + msgpack.packb(fields[:5])) == decode_membership(FRAMES["heartbeat"])
+    assert decode_membership(b"\x02" + msgpack.packb(fields[:length])) == decode_membership(FRAMES["heartbeat"])
 
 
 @pytest.mark.parametrize("loads", [[[1, 2]] * (MAX_LOADS + 1), [[1, MAX_LOAD + 1]], [[1]], [[-1, 1]], [[1, -1]]])
