@@ -460,6 +460,7 @@ async def start_router(
 
 async def stop_router(coordination: Coordination, router: KeyRouter) -> None:
     """Hand the router's keyed agents over to other nodes, then close and unregister the router."""
+    router.keep_last_slots(is_on=False)
     await router.rest()
     await router.close()
     del coordination._keyed[router.name]
@@ -484,6 +485,16 @@ def begin_shutdown(coordination: Coordination, grace_s: float) -> None:
     """Tell all registered work that the node will leave within ``grace_s``."""
     for work in coordination._drainables:
         work.begin_shutdown(grace_s)
+
+
+def keep_last_keys(coordination: Coordination, *, is_on: bool) -> None:
+    """Let a draining node continue to run the keyed agents that no other node takes over."""
+    for keyed in coordination._keyed.values():
+        keyed.keep_last_slots(is_on=is_on)
+
+
+def owned_slots(coordination: Coordination) -> int:
+    return sum(keyed.owned for keyed in coordination._keyed.values())
 
 
 async def end_shutdown(coordination: Coordination, timeout_s: float) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -30,6 +31,8 @@ logger = logging.getLogger("zmesh")
 POLL_INTERVAL_S: Final = 0.02
 # During shutdown, the node makes a round trip to each peer. This timeout keeps a hung peer from blocking the shutdown.
 ROUND_TRIP_S: Final = 2.0
+# If other work uses up the grace period, keyed agents get this long to stop before the application's shutdown code.
+LATE_KEYS_S: Final = 1.0
 
 
 class GracePeriod:
@@ -38,7 +41,9 @@ class GracePeriod:
     1. Announce that the node is in maintenance, so that callers choose other workers.
     2. Wait for the announcement to reach all nodes.
     3. Make a round trip to each connected peer. Links preserve order, so the peer's earlier calls have then arrived.
-    4. Wait until no handler and no job is running.
+    4. Wait until no handler and no job is running. That work may call keyed agents, so the node keeps the keys that no
+       other node takes over.
+    5. Give up those keys too, and wait for their agents to stop.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
@@ -59,15 +64,27 @@ class GracePeriod:
 
     async def wait(self, coordination: Coordination, grace_s: float) -> None:
         """Wait up to ``grace_s`` for the running calls and jobs to finish. Calling this again does nothing."""
+        from zmesh.coordinator.coordination import keep_last_keys, owned_slots
+
         if self._has_begun:
             return
         self._has_begun = True
         self._stop_taking_work(coordination, grace_s)
+        loop = self._plane.runtime.loop
+        ends_at = loop.time() + grace_s
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(ends_at):
+                    await self._wait_for_callers()
+                    await _until(lambda: self._running(coordination) == owned_slots(coordination))
+        finally:
+            keep_last_keys(coordination, is_on=False)
         with suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
-                await self._wait_for_callers()
-                while self._running(coordination):  # noqa: ASYNC110 -- see POLL_INTERVAL_S
-                    await asyncio.sleep(POLL_INTERVAL_S)
+            async with asyncio.timeout_at(ends_at):
+                await _until(lambda: not self._running(coordination))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(grace_s, LATE_KEYS_S)):
+                await _until(lambda: not owned_slots(coordination))
         if running := self._running(coordination):
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
@@ -86,9 +103,10 @@ class GracePeriod:
         await end_shutdown(coordination, timeout_s)
 
     def _stop_taking_work(self, coordination: Coordination, grace_s: float) -> None:
-        from zmesh.coordinator.coordination import begin_shutdown
+        from zmesh.coordinator.coordination import begin_shutdown, keep_last_keys
 
         begin_shutdown(coordination, grace_s)
+        keep_last_keys(coordination, is_on=True)
         # Running work may need a function that only this node serves, so keep this node available for its own calls.
         self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)
         self._drainer.set(True)
@@ -112,3 +130,8 @@ class GracePeriod:
         mailboxes = self._plane.mailboxes.values()
         handlers = sum(mailbox.running + mailbox.queued for mailbox in mailboxes if mailbox.has_handler)
         return handlers + coordination.unfinished
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 -- see POLL_INTERVAL_S
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,6 +1,7 @@
 """The grace period of a node that has been told to stop, in the simulator."""
 
 import asyncio
+from dataclasses import dataclass
 
 import pytest
 
@@ -119,3 +120,84 @@ async def test_an_idle_worker_does_not_wait_for_the_store_or_for_unread_messages
     mesh.kill("store")
     await asyncio.sleep(5.0)
     assert await shut_down(worker) < 1.0
+
+
+@zmesh.actor
+@dataclass
+class Room:
+    readings: int = 0
+
+    @zmesh.function
+    async def record(self) -> int:
+        self.readings += 1
+        return self.readings
+
+
+async def serve_rooms(node, recorded):
+    @zmesh.subscriber("readings", queue="rooms")
+    async def route(context: zmesh.Context, key: str) -> None:
+        await asyncio.sleep(1.0)
+        recorded.append((key, await context.network.remote(Room.record, key=key)()))
+
+    await node.call(node.network.serve, Room)
+    await node.call(node.network.serve, route)
+
+
+async def publish_readings(network, keys):
+    await asyncio.sleep(2.0)
+    for key in keys:
+        await network.topic("readings", str).publish(key)
+
+
+@pytest.mark.parametrize("was_drained", [False, True])
+@directed
+async def test_accepted_events_reach_the_actors_of_the_last_node(mesh, was_drained):
+    recorded = []
+    store = await mesh.node("store")
+    worker = await mesh.node("a", voter=False)
+    await serve_rooms(worker, recorded)
+    if was_drained:
+        await worker.call(worker.network.drain, 30.0)
+    await store.call(publish_readings, store.network, ["hall", "hall", "roof", "hall"])
+    assert await shut_down(worker) < 15.0
+    assert recorded == [("hall", 1), ("hall", 2), ("roof", 1), ("hall", 3)]
+
+
+@directed
+async def test_two_nodes_that_stop_together_run_each_key_once(mesh):
+    recorded = []
+    store = await mesh.node("store")
+    workers = [await mesh.node(name, voter=False) for name in "ab"]
+    for worker in workers:
+        await serve_rooms(worker, recorded)
+    await store.call(publish_readings, store.network, ["hall", "roof", "cellar"] * 3)
+    await asyncio.gather(*map(shut_down, workers))
+    assert sorted(recorded) == [(key, count) for key in ("cellar", "hall", "roof") for count in (1, 2, 3)]
+
+
+@pytest.mark.parametrize("busy_s", [3.0, 100.0])
+@directed
+async def test_keyed_agents_stop_after_the_running_work_and_before_the_shutdown_code(mesh, busy_s):
+    stopped_at = []
+    clock = asyncio.get_running_loop().time
+
+    class Account:
+        def __init__(self, _key, _state): ...
+
+        def handle(self, _message): ...
+
+        def stop(self):
+            stopped_at.append(clock())
+
+    async def run(network):
+        accounts = await network.coordinator.keyed("account", Account)
+        await accounts.request("alice")
+        busy = await network.register_agent(handler=lambda _: asyncio.sleep(busy_s))
+        await busy.send(busy.agent_id, b"")
+        began = clock()
+        await node_of(network).finish_running_work()
+        return [at - began for at in stopped_at]
+
+    await mesh.node("store")
+    worker = await mesh.node("a", voter=False)
+    assert await worker.call(run, worker.network) == [pytest.approx(min(busy_s, 20.0), abs=0.5)]

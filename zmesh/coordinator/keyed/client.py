@@ -230,12 +230,19 @@ class KeyedAgents:
             )
         turn = TURN.get()
         is_own = slot.owner == self._own_agent.agent_id
-        blocks_drain = self._host is not None and self._host.is_draining and turn is not None and not turn.is_over
+        blocks_drain = self._ask_host_for_slots() and turn is not None and not turn.is_over
         if (self._is_closing and is_own) or ((blocks_drain or self._is_leaving) and not self._is_offered):
             raise PeerLost(
                 f"the request was not delivered to {AgentKey(self.name, key)}: this node is draining or shutting "
                 "down, and no other node has taken over the key"
             )
+
+    def _ask_host_for_slots(self) -> bool:
+        """Tell this node's host that a request has found no owner. Returns whether the host refuses all slots."""
+        if self._host is None:
+            return False
+        self._host.claim_free_slots()
+        return self._host.is_draining and not self._host.keeps_last_slots
 
     @property
     def _is_offered(self) -> bool:
@@ -399,9 +406,15 @@ class KeyedAgents:
             while is_on and self._host.is_draining and self.owned:
                 await self._table.changed.wait()
 
+    def keep_last_slots(self, *, is_on: bool) -> None:
+        """Internal. Continue to run the agents that no other node takes over, although this node is draining."""
+        if self._host is not None:
+            self._host.keep_last_slots(is_on=is_on)
+
     def leave_within(self, timeout_s: float) -> None:
         """Internal. The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
         self._is_leaving = True
+        self.keep_last_slots(is_on=False)
         if self._runner is not None:
             self._runner.end_within(timeout_s + LAST_STOP_S)
 

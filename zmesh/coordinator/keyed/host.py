@@ -68,6 +68,9 @@ class KeyedHost:
         self._moving: set[int] = set()  # slots that this node is taking, or handing over
         self._revoking: set[int] = set()  # leases of other nodes
         self._is_announcing = False
+        # During the grace period, a draining node keeps the slots that no other host takes, for its accepted work.
+        self.keeps_last_slots = False
+        self._needs_free_slots = False
         self._is_first = False  # of the living hosts, at the last check
         self._lease_tasks = Tasks(incidents)  # they end with the lease
 
@@ -80,6 +83,18 @@ class KeyedHost:
         """Begin to hand over all slots, or to take some again."""
         self._entry = msgspec.structs.replace(self._entry, is_draining=is_on)
         self.reconcile()
+
+    def keep_last_slots(self, *, is_on: bool) -> None:
+        """While no other host takes slots, continue to serve those of this node, although it is draining."""
+        self.keeps_last_slots = is_on
+        self._needs_free_slots = False
+        self.reconcile()
+
+    def claim_free_slots(self) -> None:
+        """Take the slots that no other host will, if this node ``keeps_last_slots``: a request is waiting."""
+        if self.keeps_last_slots and not self._needs_free_slots:
+            self._needs_free_slots = True
+            self.reconcile()
 
     def rename(self, process: str) -> None:
         """Put the node's new incarnation into its entry."""
@@ -180,6 +195,9 @@ class KeyedHost:
         free = []
         taken = []
         moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        if self.keeps_last_slots and all(host.entry.is_draining for host in table.hosts.values()):
+            wanted = table.slots if self._needs_free_slots else ()
+            moves = {number: own for number, slot in enumerate(wanted) if not slot.owner}
         self._moves = moves
         for number, slot in enumerate(table.slots):
             if number in self._moving or (slot.owner == own and slot.lease != own_host.lease):

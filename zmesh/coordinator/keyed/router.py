@@ -44,7 +44,7 @@ class KeyRouter(KeyedAgents):
         """
         if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
             raise MinorityPartition(self._store.absence)
-        if self._is_closing or (self._host is not None and self._host.is_draining and not self._is_offered):
+        if self._is_closing or (self._ask_host_for_slots() and not self._is_offered):
             raise UnknownAgent("its node is draining or shutting down, and no other node has taken over the key")
         if waited_s >= ABSENT_S and not self.owner_of(key):
             # A store that could never be created is not absent. The error of a read explains that case too.
