@@ -80,6 +80,7 @@ class LocalTopics:
         metadata = {"name": options.program} if options.program else None
         agent = node.agent_manager.register(queue_member_id(node, options), (), None, metadata, None, 1, QUEUE_LIMIT)
         mailbox = node.plane.mailboxes[agent.agent_id]
+        report_stalls(node, mailbox, f"the loop over {options.topic!r} in {options.program or 'the node itself'}")
         reader = MailboxReader(mailbox)
         # An event that is sent ahead would be stale with ``newest``, and in a queue it could go to an idle member.
         is_on_demand = options.newest or options.queue is not None
@@ -116,6 +117,12 @@ def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
     return agent_id
 
 
+def report_stalls(node: NodeParts, mailbox: Mailbox, subscriber: str) -> None:
+    """Have a subscriber reported under this description if it stops. It is never ended: it may only be slow."""
+    mailbox.subscriber = subscriber
+    mailbox.stuck_after_s = min(mailbox.stuck_after_s, node.config.hang_timeout_s or mailbox.stuck_after_s)
+
+
 async def join(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
     """Subscribe an agent. Publishers keep durable events for an absent agent only if ``options`` ask for that."""
     recipients = node.agent_manager.recipients
@@ -144,6 +151,7 @@ class MailboxReader:
             if not self._mailbox.backlog:
                 self._taken = self._mailbox.delivered
             message = await self._mailbox.reader.next_message()
+            self._mailbox.record_progress()
             self._taken += 1
             if message is None or message.group is not None:
                 return cast("ReceivedMessage | None", message)

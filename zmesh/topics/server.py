@@ -24,7 +24,7 @@ from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
 from zmesh.topics.decorator import SubscriberOptions
-from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id
+from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
 from zmesh.topics.topic import Event
 
 logger = logging.getLogger("zmesh.topics")
@@ -86,6 +86,8 @@ class SubscriberServer:
             max(QUEUE_LIMIT, concurrency),
             concurrency=concurrency,
         )
+        self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
+        report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
         try:
             await join(self._node, self._agent, subscription)
@@ -102,7 +104,8 @@ class SubscriberServer:
     async def _handle(self, message: ReceivedMessage) -> None:
         if message.group is None:
             return
-        while self._node.agent_manager.health.is_starting(self._agent.agent_id):  # noqa: ASYNC110 - only at startup
+        while self._node.agent_manager.health.is_starting(self._agent.agent_id):
+            self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
         call = partial(self._function, **{self._parameter: self._argument(message, message.group)})
         invocation = None

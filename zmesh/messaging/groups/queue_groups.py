@@ -9,6 +9,8 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -32,6 +34,8 @@ logger = logging.getLogger("zmesh.messages")
 
 # A node tracks at most this many messages that queue groups have not handled yet. At the limit, publishers wait.
 MAX_UNHANDLED: Final = 4096
+# A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
+STALL_CHECK_S: Final = 1.0
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
 
@@ -40,7 +44,7 @@ class Queues:
 
     There is no broker. This node sends each message to the queue member that has the fewest of this node's messages in
     flight. It then tracks the message until it is handled. If the member is unreachable, closed or full, another member
-    gets the message.
+    gets the message. A stalled member is asked to return messages that it has not begun, if another member has fewer.
     """
 
     def __init__(
@@ -70,6 +74,10 @@ class Queues:
         self._unhandled = 0
         # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
         self._waiting: deque[asyncio.Future[None]] = deque()
+        # These sends are waiting for room at their member, because no other member had any.
+        self._blocked: dict[asyncio.Timeout, QueuedMessage] = {}
+        # This is each member's oldest message at the last check. It is None until the first message is published.
+        self._oldest: dict[Destination, QueuedMessage] | None = None
         status.listeners.append(self)
         runtime.on_close.append(self._close)
 
@@ -137,8 +145,12 @@ class Queues:
             except UnknownAgent:
                 return False
             outbox = self._router.outbox_to(destination)
-            message.tried += (destination,)
             has_to_wait = not has_room(outbox, destination.agent_id)
+            if has_to_wait:
+                destination = self._member_with_room(message, message.tried) or destination
+                outbox = self._router.outbox_to(destination)
+                has_to_wait = not has_room(outbox, destination.agent_id)
+            message.tried += (destination,)
             if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
             # Schedule a status request, which asks the receiver to report when it has handled the message. The append
@@ -148,13 +160,15 @@ class Queues:
             destination.outstanding += 1
             try:
                 if has_to_wait or len(message.envelope) > INLINE_BYTES:
-                    number = await self._requests.unless_dead(outbox, self._append(route, message.envelope))
+                    number = await self._append_later(route, message, is_blocked=has_to_wait)
                     self._ask_soon()
                 else:
                     number = outbox.append(route, message.envelope)
             except BaseException as error:
                 destination.outstanding -= 1
-                if isinstance(error, PeerLost):
+                if isinstance(error, TimeoutError):
+                    message.tried = message.tried[:-1]
+                if isinstance(error, PeerLost | TimeoutError):
                     continue
                 raise
             message.destination = destination
@@ -166,6 +180,30 @@ class Queues:
             self._sent[outbox][number] = message
             self._unasked[outbox].append(number)
             return True
+
+    def _member_with_room(self, message: QueuedMessage, excluding: Iterable[Destination]) -> Destination | None:
+        """Return the least busy member that can take a message at once, if there is one."""
+        excluded = list(excluding)
+        with suppress(UnknownAgent):
+            while True:
+                member = self._router.choose_member(message.queue, message.from_agent, excluded)
+                outbox = self._router.outbox_to(member)
+                # A mailbox that was full stays listed until this node has used its allowance.
+                full = outbox.full_mailboxes.get(member.agent_id)
+                if has_room(outbox, member.agent_id) or (outbox.budget > 0 and full is not None and full.has_allowance):
+                    return member
+                excluded.append(member)
+        return None
+
+    async def _append_later(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
+        """Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead."""
+        async with asyncio.timeout(None) as scope:
+            if is_blocked:
+                self._blocked[scope] = message
+            try:
+                return await self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
+            finally:
+                self._blocked.pop(scope, None)
 
     def _is_crowded(self, message: QueuedMessage) -> bool:
         """Whether the message is large, or more than half of ``MAX_UNHANDLED`` messages are unhandled.
@@ -204,6 +242,47 @@ class Queues:
         self._routes[destination] = message.group, route
         return route
 
+    # -- stalled members -----------------------------------------------------------------------------------------------
+
+    def _check_members(self, now: float) -> float:
+        """Move messages away from stalled members. Returns when to check again."""
+        for scope, message in list(self._blocked.items()):
+            member = message.tried[-1]
+            is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
+            if is_full and self._member_with_room(message, message.tried) is not None:
+                del self._blocked[scope]
+                scope.reschedule(self._runtime.loop.time())
+        held: dict[Destination, list[QueuedMessage]] = {}
+        for messages in self._sent.values():
+            for message in messages.values():
+                held.setdefault(message.tried[-1], []).append(message)
+        before = self._oldest or {}
+        self._oldest = {member: its_messages[0] for member, its_messages in held.items()}
+        for member, its_messages in held.items():
+            if before.get(member) is its_messages[0]:
+                self._reclaim(member, its_messages)
+        return now if self._unhandled else inf
+
+    def _reclaim(self, member: Destination, messages: Sequence[QueuedMessage]) -> None:
+        """Ask a stalled member to return its newest messages, so that the least busy member has equally many.
+
+        A hung member loses half of its messages at each check. A member that is only slow keeps enough to stay busy.
+        """
+        node = self._registry.table.nodes.get(member.node_id)
+        if node is None or not node.record.is_revision_7:
+            return
+        outstanding = 0
+        for message in {each.queue: each for each in messages}.values():
+            other = self._member_with_room(message, [member])
+            if other is None:
+                return
+            outstanding = max(outstanding, other.outstanding)
+        kept = (len(messages) + outstanding + 1) // 2 if outstanding else len(messages) // 2
+        for message in messages[kept:]:
+            message.is_reclaimed = True
+        if kept < len(messages) and (outbox := messages[kept].outbox) is not None and outbox.closed is None:
+            outbox.append_about(Kind.CANCEL, self._route(messages[kept], member, outbox), messages[kept].number)
+
     # -- outcomes ------------------------------------------------------------------------------------------------------
 
     def _ask_soon(self) -> None:
@@ -216,6 +295,9 @@ class Queues:
         self._unasked = {}
         self._routes = {}
         self._is_ask_due = False
+        if self._oldest is None:
+            self._oldest = {}
+            self._runtime.timers.add(self._check_members, STALL_CHECK_S)
         for outbox, numbers in unasked.items():
             if outbox.closed is None:
                 self._status.ask(outbox, numbers)
@@ -223,8 +305,15 @@ class Queues:
                 self.failed(outbox, outbox.closed)
 
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
-        """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet."""
-        return self._sent.get(outbox, ())
+        """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet.
+
+        The receiver has forgotten the earlier questions, and would now report the messages that it has returned as
+        handled. So reclaimed messages are sent again instead.
+        """
+        sent = self._sent.get(outbox, {})
+        for number in [number for number, message in sent.items() if message.is_reclaimed]:
+            self.on_outcomes(outbox, range(number, number + 1), LossCause.OVERFLOW, "its member was stalled")
+        return sent
 
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
@@ -254,8 +343,7 @@ class Queues:
 
     def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
         message.leave_member()
-        if message.attempts < MAX_ATTEMPTS:
-            message.attempts += 1
+        if message.is_reclaimed or message.attempts < MAX_ATTEMPTS:
             redelivery = self._runtime.tasks.spawn(self._redeliver(message, error))
             redelivery.add_done_callback(lambda task: self._end(message, error) if task.cancelled() else None)
         else:
@@ -263,8 +351,17 @@ class Queues:
 
     async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
         """Send a message to another queue member. If there is none, the message fails with ``error``."""
+        was_reclaimed = message.is_reclaimed
+        message.is_reclaimed = False
+        if was_reclaimed:
+            message.tried = message.tried[-1:]
+        else:
+            message.attempts += 1
         try:
             is_sent = not self._has_left and await self._send(message)
+            if was_reclaimed and not (is_sent or self._has_left):  # The other members have gone meanwhile.
+                message.tried = ()
+                is_sent = await self._send(message)
         except Exception:
             self._end(message, error)
             raise
@@ -320,6 +417,7 @@ class QueuedMessage(Struct, eq=False):
     destination: Destination | None = None  # None while no member is assigned
     outbox: Outbox | None = None
     number: int = 0
+    is_reclaimed: bool = False  # Its member has been asked to return it.
     is_over: bool = False
     # This is true if this node shut down before it learned whether the message was handled.
     is_abandoned: bool = False

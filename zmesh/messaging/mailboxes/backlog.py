@@ -130,6 +130,14 @@ class Backlog:
         self._queue.discard(batch.priority, batch)
         self._waiting.remove(batch)
 
+    def take_out(self, batch: Batch, count: int) -> list[ReceivedMessage]:
+        """Remove the last ``count`` messages of a batch, which another agent will handle, and return their credit."""
+        if count == batch.left:
+            self.discard(batch)
+        messages = batch.drop(count, from_its_end=True)
+        self.release(batch, count)
+        return messages
+
     def first(self) -> Batch:
         """The next batch, which stays in the backlog."""
         return self._queue.next()

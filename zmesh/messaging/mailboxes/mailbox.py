@@ -48,6 +48,7 @@ from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.backpressure import PriorityQueue
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_credit, decode_watch
+from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 
@@ -124,6 +125,9 @@ class Mailbox:
         self._unmetered_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
         self._stalled_since: float | None = None
+        # The subscribers of typed topics describe themselves here, for the incident that reports them as stuck.
+        self.subscriber = ""
+        self.stuck_after_s = STUCK_S
         self._is_saturated = False
         self._is_multiplexed = False
         self._paused_at: float | None = None
@@ -547,12 +551,21 @@ class Mailbox:
     def sweep(self, now: float) -> float:
         """Drop expired and cancelled messages, and return how many seconds the mailbox has been stalled.
 
-        A mailbox is stalled while messages are queued and none of its running handlers returns.
+        A mailbox is stalled while messages are queued and none of its running handlers returns. A ``subscriber`` needs
+        no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
-        if self._stalled_since is None or not (self._suspended and self.backlog):
+        is_stalled = self._concurrency > 0 if self.subscriber else self._suspended and self.backlog
+        if self._stalled_since is None or not is_stalled:
             self._stalled_since = now
         return now - self._stalled_since
+
+    @property
+    def is_subscriber_busy(self) -> bool:
+        return self._is_saturated or (self._handler is None and self._stalled_since is not None)
+
+    def record_progress(self) -> None:
+        self._stalled_since = None
 
     def _was_stopped(self, work: RunningHandler) -> bool:
         """Whether the handler that has just ended was cancelled on purpose."""
@@ -676,6 +689,20 @@ class Mailbox:
                 self.failures.given_up(batch.deadline, batch.cancel(numbers))
         for message in self.reader.unanswered.cancel(outbox, numbers):
             self.failures.given_up(message._deadline)
+
+    def return_queued(self, origin: Origin, first: int) -> None:
+        """Return the waiting messages of queue groups, from number ``first`` on, to their publisher.
+
+        No loss is recorded, because the publisher has asked for them, and gives them to another member.
+        """
+        if not self._concurrency:
+            return
+        for batch in [each for each in self.backlog if each.origin is origin and each.end > first]:
+            rest = list(batch.messages)
+            batch.messages = iter(rest)
+            if rest and rest[0]._group is not None:
+                messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
+                self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
         """Return the ``StreamState`` of request ``number`` if it is queued, or read but not answered, else None."""
@@ -847,10 +874,19 @@ class RunningHandlers:
         return 0
 
     def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
-        waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
         mailbox = self._mailboxes.get(to_agent)
+        if mailbox is not None and (queued := [number for number in numbers if self._is_queued(outbox, number)]):
+            mailbox.return_queued(outbox.origin, min(queued))
+            numbers = [number for number in numbers if number not in queued]
+        waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
         if waiting and mailbox is not None:
             mailbox.cancel(outbox, dict.fromkeys(waiting))
+
+    def _is_queued(self, outbox: Outbox, number: int) -> bool:
+        """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
+        if (work := self.find(outbox.origin, number)) is not None:
+            return work.reply_to is None
+        return any(batch.reply_to is None for batch, _ in self.waiting.among(outbox.origin, range(number, number + 1)))
 
     def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
         """Return the stream state of an unanswered request, or None if there is no such request."""
@@ -981,16 +1017,22 @@ class Mailboxes(dict[int, Mailbox]):
         incidents = self._runtime.incidents
         before = self._stuck_agents
         self._stuck_agents = {}
-        behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
-        for agent_id, mailbox in behind:
-            waited_s = mailbox.sweep(now) if mailbox.backlog else 0.0
-            if waited_s >= STUCK_S:
+        behind = [each for each in self.values() if each.backlog or (each.subscriber and each.is_subscriber_busy)]
+        for mailbox in behind:
+            agent_id = mailbox.agent_id
+            waited_s = mailbox.sweep(now)
+            if waited_s >= mailbox.stuck_after_s:
                 self._stuck_agents[agent_id] = None
                 reason = (
                     f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
                     f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
                     "concurrency"
                 )
+                if mailbox.subscriber:
+                    reason = (
+                        f"{mailbox.subscriber} has not finished an event for {waited_s:.0f} s (events waiting: "
+                        f"{mailbox.queued:,}): add a timeout to what it waits for, or restart its process"
+                    )
                 incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
         for agent_id in before:
             if agent_id not in self._stuck_agents:

@@ -168,6 +168,10 @@ class FullMailbox(Generic[Waiter]):
         self._left += allowance
         return self._release_senders()
 
+    @property
+    def has_allowance(self) -> bool:
+        return self._left > 0 and not self._waiting
+
     def may_send(self, priority: int) -> bool:
         """Whether a message may be sent at once. If so, it counts against the allowance."""
         if priority > self.level:

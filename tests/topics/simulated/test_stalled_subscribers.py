@@ -1,0 +1,114 @@
+"""A subscriber that hangs holds up nobody else, and is reported by name."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.meshes import simulated
+
+
+def stuck(network):
+    return [problem.reason for problem in network.problems() if problem.kind == "handlers_stuck"]
+
+
+async def member(network, handled, seconds=0.0):
+    @zmesh.subscriber("readings", queue="archive")
+    async def archive(number: int) -> None:
+        await asyncio.sleep(seconds)
+        handled.append(number)
+
+    return await network.serve(archive)
+
+
+async def publish(network, numbers):
+    for number in numbers:
+        await network.topic("readings", int).publish(number)
+        if number % 50 == 0:
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@simulated
+async def test_new_member_gets_the_events_of_a_loop_that_has_stopped_reading(mesh, is_local):
+    sensor, office = await mesh.pair()
+    home = sensor if is_local else office
+    handled = []
+    async with home.topic("readings", int).subscribe(queue="archive") as hung:
+        await asyncio.sleep(2)
+        publishing = asyncio.create_task(publish(sensor, range(1200)))
+        await asyncio.sleep(10)
+        assert not publishing.done()
+        await member(office, handled)
+        await asyncio.sleep(20)
+        assert publishing.done()
+        assert sorted(handled) == list(range(1200))
+        assert home.statistics().lost_overflow == 0
+        assert "the loop over 'readings'" in stuck(home)[0]
+        await publish(sensor, [1201] * 20)
+        await hung.receive()
+        await asyncio.sleep(1)
+        assert not stuck(home)
+
+
+@simulated
+async def test_publisher_leaves_a_member_that_another_publisher_has_filled(mesh):
+    sensor, office = await mesh.pair()
+    other = await mesh.node("other")
+    handled = []
+    await member(office, [], 1e6)
+    await asyncio.sleep(2)
+    await publish(other, range(1, 1002))
+    await other.leave_network()
+    publishing = asyncio.create_task(publish(sensor, range(100)))
+    await asyncio.sleep(5)
+    assert not publishing.done()
+    await member(office, handled)
+    await asyncio.sleep(15)
+    assert sorted(handled) == list(range(100))
+
+
+@simulated
+async def test_hung_function_keeps_only_its_event_and_is_named_after_the_hang_timeout(mesh):
+    sensor, office = await mesh.pair()
+    slow = []
+    handled = []
+    await member(office, slow, 40)
+    await asyncio.sleep(2)
+    await publish(sensor, range(10))
+    await member(sensor, handled)
+    await asyncio.sleep(23)
+    assert sorted(handled) == list(range(1, 10))
+    assert not stuck(office)
+    await asyncio.sleep(4)
+    assert "the subscriber archive() of 'readings'" in stuck(office)[0]
+    await asyncio.sleep(15)
+    assert slow == [0]
+    assert not stuck(office)
+
+
+@simulated
+async def test_slow_members_stay_busy_and_handle_each_event_once(mesh):
+    sensor, office = await mesh.pair()
+    first = []
+    second = []
+    await member(office, first, 5)
+    await asyncio.sleep(2)
+    await publish(sensor, range(40))
+    await member(sensor, second, 5)
+    await asyncio.sleep(108)
+    assert sorted(first + second) == list(range(40))
+
+
+@simulated
+async def test_only_member_keeps_its_events_in_order(mesh):
+    sensor, office = await mesh.pair()
+    handled = []
+    await member(office, handled, 3)
+    await asyncio.sleep(2)
+    await publish(sensor, range(5))
+    await asyncio.sleep(16)
+    assert handled == list(range(5))
+    assert sensor.statistics().queued_moved == 0
